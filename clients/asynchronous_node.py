@@ -51,7 +51,8 @@ class BufferedAsyncNode(Node):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        store, layout = self.store, self.trainer.layout
+        store = self.store
+        layout = self.trainer.layout
         has_own_model = store.states is not None or PERSONAL_STATE in store or layout.buffers.size
         # The lane size is not a condition here, because a run can resume on a device that has another one.
         if self.hooks.allows_early_training and not has_own_model:
@@ -73,7 +74,8 @@ class BufferedAsyncNode(Node):
         return replace(self.prepare(Task(task.round, task.params, _NO_CLIENTS, {}), ()), task=task)
 
     def list_trainings(self, started: PreparedTrainingTask) -> list[UpdateValidatingTrainer]:
-        task, work = started.task, started.task.buffered
+        task = started.task
+        work = started.task.buffered
         # Receivers would store the model of each version in turn.
         if work is None or task.receivers is not None:
             return []
@@ -91,7 +93,9 @@ class BufferedAsyncNode(Node):
 
     def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the task's early jobs, and return the sums of the updates that arrive in this step."""
-        began, task, work = perf_counter(), started.task, started.task.buffered
+        began = perf_counter()
+        task = started.task
+        work = started.task.buffered
         assert work is not None, "a buffered server sends buffered work"
         self.store.begin_round(task.round)
         failed = self._train_jobs_ahead_of_arrival(work, task.crashed)
@@ -153,7 +157,8 @@ class BufferedAsyncNode(Node):
         self, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs, crashed: Sequence[Failure]
     ) -> tuple[Failure, ...]:
         started = self._prepare_early_jobs(jobs, work, crashed)
-        task, memories = started.task, self.store.memories
+        task = started.task
+        memories = self.store.memories
         for lane in started.delivery.iterate_valid_lanes():
             positions = task.clients.searchsorted(lane.clients)
             slots = np.array([jobs[position].slot for position in positions])
@@ -167,7 +172,8 @@ class BufferedAsyncNode(Node):
 
     def _read_precomputed_updates(self, clients: Ids, jobs: Sequence[ClientTrainingJob]) -> Iterator[LaneResult]:
         """Yield the held updates, in the same lanes as if the clients trained now."""
-        slot_of, store = {job.client: job.slot for job in jobs}, self.store
+        slot_of = {job.client: job.slot for job in jobs}
+        store = self.store
         for first in range(0, len(clients), self.trainer.clients_per_call):
             lane = clients[first : first + self.trainer.clients_per_call]
             slots = np.array([slot_of[client] for client in lane.tolist()])
@@ -190,7 +196,8 @@ class BufferedAsyncNode(Node):
             # A sum over all memories counts each client once: its last arrival, or else its memory.
             assert isinstance(request, LinearSum)
             assert task.all_clients is not None
-            fresh, stale = request.fresh.copy(), request.stale.copy() if last and request.stale is not None else None
+            fresh = request.fresh.copy()
+            stale = request.stale.copy() if last and request.stale is not None else None
             superseded = np.append(task.clients[1:] == task.clients[:-1], False)[positions]
             fresh[task.all_clients.searchsorted(clients[superseded])] = 0.0
             if stale is not None:
@@ -218,7 +225,8 @@ class BufferedAsyncNode(Node):
     def _prepare_arrivals(
         self, part: Task, jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs
     ) -> PreparedTrainingTask:
-        step, is_held = part.round, _are_held(jobs)
+        step = part.round
+        is_held = _are_held(jobs)
         if is_held:
             part = replace(part, instructions=NO_INSTRUCTIONS, crashed=tuple(dict.fromkeys(part.crashed)))
         else:
@@ -275,7 +283,8 @@ def _build_task_for_model_version(part: Task, job: ClientTrainingJob, work: Asyn
 
 def _build_early_task(jobs: Sequence[ClientTrainingJob], work: AsyncTrainingJobs, crashed: Sequence[Failure]) -> Task:
     """Return a task for one lane of early jobs. It has one model per client if their versions differ."""
-    first, clients = jobs[0].version, np.array([job.client for job in jobs])
+    first = jobs[0].version
+    clients = np.array([job.client for job in jobs])
     models: Parameters = work.models[first]
     if any(job.version != first for job in jobs):
         models = np.stack([work.models[job.version] for job in jobs])

@@ -169,7 +169,8 @@ def add_updates_to_starting_models(starts: Parameters, lane: LaneResult) -> Para
 
     `starts` has one row per client, or is a single vector if all clients started from the same model.
     """
-    models, size = np.broadcast_to(starts, (len(lane.clients), starts.shape[-1])).copy(), lane.deltas.shape[1]
+    models = np.broadcast_to(starts, (len(lane.clients), starts.shape[-1])).copy()
+    size = lane.deltas.shape[1]
     models[:, :size] += lane.deltas
     if lane.buffers is not None:
         models[:, size : size + lane.buffers.shape[1]] = lane.buffers
@@ -202,7 +203,8 @@ def _iterate_evaluation_batches(
     evaluator: Evaluator, clients: Ids, chunks: range
 ) -> Iterator[tuple[Examples | Batch, Ids]]:
     """Cut the clients' examples into batches, and yield those numbered in `chunks`, with each example's client."""
-    data, size = _get_evaluation_data(evaluator), evaluator.batch_size
+    data = _get_evaluation_data(evaluator)
+    size = evaluator.batch_size
     owners, positions = _list_examples(clients, data.num_examples[clients])
     dataset = evaluator.open_in_place(data)
     for number in chunks:
@@ -216,7 +218,8 @@ def _iterate_evaluation_batches(
 
 def _iterate_own_batches(evaluator: Evaluator, clients: Ids) -> Iterator[tuple[Examples, Ids, Ids]]:
     """Cut each client's examples into batches, and yield them in blocks, as `evaluate_own_models` takes them."""
-    data, size = _get_evaluation_data(evaluator), evaluator.batch_size
+    data = _get_evaluation_data(evaluator)
+    size = evaluator.batch_size
     rows, positions = _list_examples(np.arange(len(clients)), data.num_examples[clients])
     bounds = np.append(np.flatnonzero(positions % size == 0), len(rows))
     # Reading has a high fixed cost, so many small batches are read at once.

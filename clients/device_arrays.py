@@ -126,7 +126,8 @@ def _are_bitwise_equal(left: Array, right: Array) -> bool:
     if left.shape != right.shape or left.dtype != right.dtype:
         return False
     bits = f"u{left.itemsize}"  # As floats, 0.0 would equal -0.0 and NaN would differ from itself.
-    left, right = left.reshape(-1).view(bits), right.reshape(-1).view(bits)
+    left = left.reshape(-1).view(bits)
+    right = right.reshape(-1).view(bits)
     # A new model usually differs in its first block.
     return all(np.array_equal(left[k : k + BLOCK], right[k : k + BLOCK]) for k in range(0, len(left), BLOCK))
 
@@ -245,7 +246,8 @@ class NumpyLikeGpuArray(NDArrayOperatorsMixin):
 
     def convert_operand_to_tensor(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
         """Convert the other operand of an arithmetic operation to a tensor of `dtype` on the same GPU as this array."""
-        torch_dtype, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
+        torch_dtype = _TORCH_DTYPES[np.dtype(dtype)]
+        device = self.tensor.device
         if isinstance(value, NumpyLikeGpuArray):
             return value.tensor if value.tensor.dtype == torch_dtype else value.tensor.to(torch_dtype)
         array = np.asarray(value)

@@ -144,8 +144,11 @@ class Evaluator:
         self.array_device = TrainingDevice(device) if isinstance(device, str) else device
         self._device = self.array_device.device
         set_reproducible_numerics(str(self._device))
-        self.data, self._config, self._seed = data, config, seed
-        self._batch_size, self._sized_for = batch_size, sized_for or str(self._device)
+        self.data = data
+        self._config = config
+        self._seed = seed
+        self._batch_size = batch_size
+        self._sized_for = sized_for or str(self._device)
         self._quadratic = None
         if isinstance(data, QuadraticData):
             assert weights is not None, "the objective of a quadratic problem depends on the clients' weights"
@@ -159,12 +162,15 @@ class Evaluator:
         targets = TargetSpec.from_data(data)
         filled = (task or LearningTask()).fill_defaults(targets)
         assert filled.loss is not None
-        self._loss, self.metrics = filled.loss, filled.metrics or ()
+        self._loss = filled.loss
+        self.metrics = filled.metrics or ()
         self._scorer = Scorer(self._loss, targets, filled.class_axis)
-        outputs, fields = self._loss.count_output_units(targets), find_input_fields(data)
+        outputs = self._loss.count_output_units(targets)
+        fields = find_input_fields(data)
         module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
-        self._module, self._name = module.to(self._device), format_model_name(config, module)
+        self._module = module.to(self._device)
+        self._name = format_model_name(config, module)
         self.use_training_kernel_speedups(kernel, earlier=earlier_kernels)
         self.layout = build_parameter_layout(self._module, config.buffer_mode)
         self._is_custom = (
@@ -217,7 +223,8 @@ class Evaluator:
         x = copy_to_tensor(self._test.x[:2], self._device)
         if self._config.training_kernel_name == "sequential":
             # A pretrained model is slow, and one full-length row is enough. BART needs the row's own end token.
-            row, fields = torch.ones_like(x[:1]), find_input_fields(self.data)
+            row = torch.ones_like(x[:1])
+            fields = find_input_fields(self.data)
             if fields is not None and "input_ids" in fields.columns:
                 row[:, fields.columns["input_ids"]] = x[:1, fields.columns["input_ids"]]
             return choose_batch_size(estimate_activation_bytes_per_example(self._module, row), self._sized_for)
@@ -344,7 +351,8 @@ class Evaluator:
             for examples, owners in batches:
                 output, y = self._run_examples(examples)
                 ends = np.append(np.flatnonzero(owners[1:] != owners[:-1]), len(owners) - 1)
-                clients, sizes = owners[ends], ends - np.append(-1, ends[:-1])
+                clients = owners[ends]
+                sizes = ends - np.append(-1, ends[:-1])
                 outputs = [output] if self._counts_hits else output.split_with_sizes(sizes.tolist())
                 measurements += zip(clients.tolist(), self._measure_parts(outputs, y, sizes), strict=True)
             return EvaluationChunkResults(measurements, is_independent())
@@ -448,7 +456,9 @@ class Evaluator:
         For each batch, return the summed loss, the total weight of its examples, and the metric measurements. If the
         loss couples its examples, the outputs take the place of the first two.
         """
-        losses, outputs, measured = [], [], []
+        losses = []
+        outputs = []
+        measured = []
         with self._load_model_for_evaluation(params) as is_independent:
             for output, y, is_large in self._run_test_batches(chunks):
                 if self._loss.couples_examples:
@@ -466,7 +476,9 @@ class Evaluator:
 
     def _run_test_batches(self, chunks: range) -> Iterator[tuple[Tensor, Tensor, bool]]:
         """Yield `_run_test_batch` of each batch. The native library runs many in a row, which spares the caches."""
-        forward, size, test = self._forward, self.batch_size, self._test
+        forward = self._forward
+        size = self.batch_size
+        test = self._test
         needs_no_copy = isinstance(test.x, np.ndarray) and test.x.dtype == np.float32 and test.x.flags.c_contiguous
         if not (isinstance(forward, NativeForward) and needs_no_copy and chunks.step == 1) or self._from_features:
             yield from map(self._run_test_batch, chunks)
@@ -484,7 +496,8 @@ class Evaluator:
         if self._from_features is None:
             x, y = self._get_test_batch(number)
             return self._forward(x), y, x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
-        rows, sizes = slice(number * self.batch_size, (number + 1) * self.batch_size), [0]
+        rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
+        sizes = [0]
 
         def read() -> Tensor:
             x = copy_to_tensor(self._test.x[rows], self._device)
@@ -498,7 +511,8 @@ class Evaluator:
         """Return a copy of one test batch. The batch is cached on the GPU for later evaluations if memory allows."""
         if number not in self._cached_batches:
             rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
-            x, y = self._test.x[rows], self._test.y[rows]
+            x = self._test.x[rows]
+            y = self._test.y[rows]
             read = as_readonly_tensor if isinstance(self._forward, NativeForward) else copy_to_tensor
             batch = read(x, self._device), copy_to_tensor(y, self._device)
             if not self.array_device.has_free_memory(0):  # The batch is already allocated.

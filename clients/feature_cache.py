@@ -80,7 +80,8 @@ class CachedForward:
     """Evaluates a module, with a cache of its frozen backbone's features."""
 
     def __init__(self, backbone: FrozenBackbone, data_bytes: int, device: torch.device) -> None:
-        self.backbone, self._device = backbone, device
+        self.backbone = backbone
+        self._device = device
         self.cache = FeatureCache(backbone.head.whole, data_bytes)
 
     def __call__(self, x: Tensor) -> Tensor:

@@ -50,7 +50,9 @@ class LaneOrder:
 
     def select_clients(self, rows: slice) -> LaneOrder:
         """Return the order of some of the clients. It refers to no state of other clients."""
-        clients, custom, adjustments = self.clients[rows], self.custom_inputs, self.adjustments
+        clients = self.clients[rows]
+        custom = self.custom_inputs
+        adjustments = self.adjustments
         if custom is not None:
             custom = replace(custom, states={c: custom.states[c] for c in clients.tolist() if c in custom.states})
         if adjustments is not NO_ADJUSTMENTS:
@@ -103,7 +105,8 @@ def join_lane_results(parts: Sequence[LaneResult]) -> LaneResult:
 def _join_reports(parts: Sequence[LaneResult]) -> Mapping[str, Rows] | None:
     """Join what the parts report. A client that does not report a name has zeros, as within one lane."""
     joined: dict[str, Rows] = {}
-    count, first = sum(len(part.clients) for part in parts), 0
+    count = sum(len(part.clients) for part in parts)
+    first = 0
     for part in parts:
         for name, rows in (part.reports or {}).items():
             if name not in joined:

@@ -240,7 +240,9 @@ class Memory:
     def clear(self) -> None:
         """Remove the vectors that are stored for all clients, such as their last updates."""
         self._free += [*self._committed.values(), *self._pending.values()]
-        self._committed, self._pending, self._round = {}, {}, 0
+        self._committed = {}
+        self._pending = {}
+        self._round = 0
 
     def snapshot(self) -> dict[str, Array]:
         """Export all clients' stored vectors as NumPy arrays, from which `load_snapshot` can restore them.

@@ -154,7 +154,8 @@ class Node:
     def _move_to_device(self, task: Task) -> Task:
         if not self.device.is_gpu:
             return task
-        move, instructions = self.device.move_array_or_reuse_copy, task.instructions
+        move = self.device.move_array_or_reuse_copy
+        instructions = task.instructions
         if instructions.shared:
             shared = {name: move(f"shared {name}", array, task.round) for name, array in instructions.shared.items()}
             instructions = replace(instructions, shared=shared)
@@ -171,7 +172,9 @@ class Node:
 
     def finish_task(self, started: PreparedTrainingTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the clients, unless `lanes` has their results, and return the reply for the server."""
-        began, task, parts = perf_counter(), started.task, started.reply_parts
+        began = perf_counter()
+        task = started.task
+        parts = started.reply_parts
         outcome = started.run(parts.add, lanes)
         del started.reply_parts  # `started` may outlive the reply, whose sums are large.
         clients, totals = parts.sums.finish(started.unfinished_sums)
@@ -315,7 +318,8 @@ class PreparedTrainingTask:
     @cached_property
     def batchable_lanes(self) -> list[Lane]:
         """The lanes that can train together with those of other nodes. Without any, the node trains alone."""
-        delivery, splitter = self.delivery, self.node.trainer.lane_splitter
+        delivery = self.delivery
+        splitter = self.node.trainer.lane_splitter
         if splitter is None or delivery.timeout_s is not None or delivery.custom_inputs is not None:
             return []
         if self.trained is not None or self._remaining is not None or delivery.trained_lanes:

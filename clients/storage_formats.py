@@ -76,7 +76,8 @@ class ClientVectorStorageFormat:
         self.file_dtype = np.dtype(CHECKPOINT_DTYPES[dtype])
         self.memory_dtype: np.dtype[Any] = np.dtype(np.int16) if dtype == "bfloat16" else self.file_dtype
         self.width = size + (SCALE_BYTES if dtype == "int8" else 0)
-        self._seed, self._purpose = seed, f"memory {name}"
+        self._seed = seed
+        self._purpose = f"memory {name}"
 
     @property
     def bytes_per_stored_vector(self) -> int:

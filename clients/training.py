@@ -115,7 +115,10 @@ class Trainer:
             )
         check_image_shape(work.augment, data.input_shape)
         self.machine_fingerprint = set_reproducible_numerics(device)
-        self._config, self.work, self._data, self._seed = config, work, data, seed
+        self._config = config
+        self.work = work
+        self._data = data
+        self._seed = seed
         self._device = torch.device(device)
         self._counts = data.num_examples
         targets = TargetSpec.from_data(data)
@@ -187,7 +190,8 @@ class Trainer:
 
     def create_module(self, *numbers: int) -> torch.nn.Module:
         """Build a new `nn.Module`. `numbers` are mixed into the seed, so that gossip clients can start differently."""
-        shape, fields = self._data.input_shape, find_input_fields(self._data)
+        shape = self._data.input_shape
+        fields = find_input_fields(self._data)
         return build_model(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
 
     def create_client_setup(self) -> ClientSetup:
@@ -213,7 +217,9 @@ class Trainer:
         """Return a trainer that shares this one's module, but has other training settings and another batch seed."""
         assert not isinstance(self._kernel, UserTrainingCodeKernel), "custom training takes its own steps"
         other = copy(self)
-        other.work, other._seed, other.lane_splitter = work, seed, None
+        other.work = work
+        other._seed = seed
+        other.lane_splitter = None
         other._kernel = replace(self._factory, seed=seed).build(self.kernel_choice, self._data, work)
         return other
 
@@ -276,7 +282,9 @@ class Trainer:
 
         A tensor that the module holds under several names is returned under each of them.
         """
-        layout, first, arrays = self.segments.full_layout, 0, {}
+        layout = self.segments.full_layout
+        first = 0
+        arrays = {}
         tensors: dict[str, torch.Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
         tensors |= self.module.named_buffers(remove_duplicate=False)
         for name in names:
@@ -309,7 +317,8 @@ class Trainer:
     @cached_property
     def flops(self) -> Flops:
         """The operations for one example. They decide where work runs, and never affect a result."""
-        config, data = self._config, self._data
+        config = self._config
+        data = self._data
         if config.training_kernel_name == "sequential":
             fields = find_input_fields(data)
             shape = data.input_shape if fields is None else fields.fields[0].shape
@@ -343,7 +352,8 @@ class Trainer:
             )
         assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)
-        module, losses = self._loaded.module, np.zeros(len(clients))
+        module = self._loaded.module
+        losses = np.zeros(len(clients))
         with torch.no_grad(), random_generators.restoring_generators(self._device), evaluation_mode([module]):
             for row in np.flatnonzero(self._counts[clients]):
                 positions = np.arange(self._counts[clients[row]])
@@ -366,10 +376,12 @@ class Trainer:
     @cached_property
     def _full_batch_trainer(self) -> Trainer:
         """Takes one full-batch step with learning rate 1, so that a client's update is its negative gradient."""
-        examples, decay = max(1, int(self._counts.max(initial=1))), self.work.weight_decay
+        examples = max(1, int(self._counts.max(initial=1)))
+        decay = self.work.weight_decay
         work = LocalTrainingConfig(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
         if self.work.memory_saving_option is not None:  # All examples at once would not fit.
-            size, recompute = self.work.batch_size, self.work.gradient_checkpointing
+            size = self.work.batch_size
+            recompute = self.work.gradient_checkpointing
             work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
         return self._create_plain_trainer(work)
 
@@ -422,7 +434,9 @@ class Trainer:
         work = self.work
         if not (work.has_per_step_lr or work.momentum):
             return steps * np.float64(work.get_lr(round))
-        distances, velocity = [0.0], 0.0  # ways[k] is the distance after k steps.
+        # ways[k] is the distance after k steps.
+        distances = [0.0]
+        velocity = 0.0
         for step in range(1, int(steps.max(initial=0)) + 1):
             velocity = work.momentum * velocity + 1.0
             moved = 1.0 + work.momentum * velocity if work.nesterov else velocity
@@ -433,7 +447,8 @@ class Trainer:
     @property
     def can_batch_clients_across_rounds(self) -> bool:
         """Whether asynchronous clients that received the model in different rounds can train in one batch."""
-        work, kernel = self.work, self._kernel
+        work = self.work
+        kernel = self._kernel
         can_batch = isinstance(kernel, LaneKernel) or self.kernel_choice.is_small
         plain = can_batch and not work.augment and not may_apply_random_transforms(self._examples)
         return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))
@@ -502,7 +517,8 @@ class Trainer:
         custom_inputs: CustomTrainingInputs | None,
     ) -> LaneOrder:
         """Return what is needed to train one lane. The arguments are those of `train_lanes`."""
-        adjustments, starts = NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients), params
+        adjustments = NO_ADJUSTMENTS if build_adjustments is None else build_adjustments(clients)
+        starts = params
         if adjustments.start is not None:
             starts = self._join_parameters_and_buffers(adjustments.start, params[..., self.layout.size :])
         if adjustments.buffers is not None:

@@ -77,7 +77,8 @@ def project_updates_for_probe(
     """
     delivery = node.begin_task(Task(round, params, clients, {}, instructions=order)).delivery
     sketch = sketch.to_device(node.device)
-    fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
+    fresh = np.zeros((len(clients), sketch.width))
+    stale = np.zeros((len(clients), sketch.width))
     first = 0
     for lane in delivery.train_without_update_checks(clients):
         fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
@@ -91,7 +92,8 @@ def project_updates_for_probe(
 
 def project_updates(node: Node, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
     """Return a random projection of each client's update in `round`, or NaN if it fails. Nothing is stored."""
-    projections, sketch = np.full((len(clients), sketch.width), np.nan), sketch.to_device(node.device)
+    projections = np.full((len(clients), sketch.width), np.nan)
+    sketch = sketch.to_device(node.device)
     node.store.begin_round(round)
     # A drift correction would hide the differences between the clients, and faults belong to real rounds.
     delivery = node.prepare(Task(round, params, clients, {}), node.hooks.without_strategy()).delivery

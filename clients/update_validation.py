@@ -208,7 +208,8 @@ class UpdateValidatingTrainer:
 
     def list_lanes(self) -> list[Ids]:
         """Return the clients of each lane, provided that none raises an error."""
-        clients, size = self.clients_left_to_train, self.trainer.clients_per_call
+        clients = self.clients_left_to_train
+        size = self.trainer.clients_per_call
         return [clients[first : first + size] for first in range(0, len(clients), size)]
 
     def build_lane_order(self, lane: Ids) -> LaneOrder:
@@ -223,7 +224,8 @@ class UpdateValidatingTrainer:
 
     def _validate_updates(self, lane: LaneResult, nan_clients: Ids | None) -> LaneResult:
         """Drop client updates that have the wrong shape or are not finite, and add the rest to the round's metrics."""
-        deltas, size = lane.deltas, self.trainer.layout.size
+        deltas = lane.deltas
+        size = self.trainer.layout.size
         if deltas.shape != (len(lane.clients), size):
             text = f"the update has shape {deltas.shape[1:]}, expected ({size},)"
             self._failures.extend(Failure(int(c), "shape", text) for c in lane.clients)

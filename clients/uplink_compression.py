@@ -126,10 +126,13 @@ class UplinkCompressor:
     def _compress_masked(
         self, name: str, clients: Ids, rows: Rows, known: Rows | None, masks: npt.NDArray[np.bool_]
     ) -> Rows:
-        common, decoded, errors = self.sent_mask, [], []
+        common = self.sent_mask
+        decoded = []
+        errors = []
         for row, mask in enumerate(masks):
             one = slice(row, row + 1)
-            self.sent_mask, self.pending_errors = mask if common is None else mask & common, {}
+            self.sent_mask = mask if common is None else mask & common
+            self.pending_errors = {}
             decoded.append(
                 self.compress_and_decode(name, clients[one], rows[one], None if known is None else known[one])
             )
@@ -152,7 +155,8 @@ class UplinkCompressor:
         """
         if self.settings.codec.is_lossless(self._count_uploaded_vector_entries(rows)):
             return rows
-        returning, scales = clients[positions], self.settings.scales
+        returning = clients[positions]
+        scales = self.settings.scales
         change = rows[positions] - old
         if scales is not None:
             client_scales = np.array(scales, np.float32)[returning][:, None]
@@ -166,11 +170,14 @@ class UplinkCompressor:
         return decoded
 
     def _compress_client_vectors(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
-        codec, seed, size = self.settings.codec, self.settings.seed, self._count_uploaded_vector_entries(rows)
+        codec = self.settings.codec
+        seed = self.settings.seed
+        size = self._count_uploaded_vector_entries(rows)
         if not size or codec.is_lossless(size):
             return rows if self.sent_mask is None else np.where(self.sent_mask, rows, np.float32(0.0))
         rows = np.asarray(rows)  # This downloads them from a GPU.
-        decoded, sent = np.zeros_like(rows), slice(None) if self.sent_mask is None else self.sent_mask
+        decoded = np.zeros_like(rows)
+        sent = slice(None) if self.sent_mask is None else self.sent_mask
         for row, client in enumerate(clients.tolist()):
             generator = rng.create_generator(seed, f"uplink {name}", self.round, client)
             decoded[row, sent] = codec.compress(rows[row, sent].copy(), generator)  # A codec may modify its argument.

@@ -469,7 +469,8 @@ def phase(
     from fedsim.study.seeds import resolve_seeds
 
     columns, rows = parse_grid_size(grid)
-    x_axis, y_axis = build_phase_diagram_axis("x", x, columns), build_phase_diagram_axis("y", y, rows)
+    x_axis = build_phase_diagram_axis("x", x, columns)
+    y_axis = build_phase_diagram_axis("y", y, rows)
     scenario = load_phase_scenario(source, family, to_dotted_overrides(overrides))
     with freeing_finished_runs():
         return run_all(

@@ -57,7 +57,8 @@ class AutoBetaState:
 
 def ask_per_client(betas: Vector, inverse: InverseProbabilities, cohort: Cohort) -> dict[str, SumRequest]:
     """Request the sums for v and for the next beta_i."""
-    a, inverse_p = inverse.population.weights, inverse.get_factors(cohort)
+    a = inverse.population.weights
+    inverse_p = inverse.get_factors(cohort)
     ones = np.ones(len(cohort))
     return {
         "update": LinearSum(a[cohort.clients] * inverse_p, (a * betas)[cohort.clients] * (1 - inverse_p)),
@@ -69,7 +70,8 @@ def ask_per_client(betas: Vector, inverse: InverseProbabilities, cohort: Cohort)
 
 def step_per_client(betas: Vector, cohort: Cohort, sums: Sums, largest: float) -> tuple[Vector, Vector]:
     """Return the next beta_i, and v."""
-    betas, seen = betas.copy(), sums["squares"][:, 0] > 0
+    betas = betas.copy()
+    seen = sums["squares"][:, 0] > 0
     betas[cohort.clients[seen]] = np.clip(sums["products"][seen, 0] / sums["squares"][seen, 0], 0.0, largest)
     return betas, sums["update"] + sums["absent"]
 

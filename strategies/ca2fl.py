@@ -82,7 +82,9 @@ class CA2FL(Rule[CA2FLState]):
 
     def step(self, state: CA2FLState, cohort: Cohort, sums: Sums) -> tuple[CA2FLState, Vector | None]:
         """Return the mean of all cached updates, plus the mean difference between new and cached updates."""
-        count, cached, seen = state.population.num_clients, state.mean, state.seen
+        count = state.population.num_clients
+        cached = state.mean
+        seen = state.seen
         if seen is not None:
             cached = cached * (count / max(1, int(seen.sum())))
             seen = seen.copy()

@@ -94,7 +94,8 @@ class FedAWE(RuleWithPerClientModels):
         Each update is multiplied by the number of rounds since its client last participated. A client's offset is its
         own model minus the global model.
         """
-        weights, gaps = state.population.weights[cohort.clients], cohort.round - state.rounds[cohort.clients]
+        weights = state.population.weights[cohort.clients]
+        gaps = cohort.round - state.rounds[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 
     def step(self, state: ClientModelState, cohort: Cohort, sums: Sums) -> tuple[ClientModelState, Vector | None]:

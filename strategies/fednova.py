@@ -91,7 +91,8 @@ def compute_relative_normalizers(population: Population, cohort: Cohort) -> tupl
     """
     if population.steps is None:
         return np.ones(len(cohort)), np.ones(len(cohort))
-    max_steps, work = int(population.steps.max()), population.local_training
+    max_steps = int(population.steps.max())
+    work = population.local_training
     if work is not None and work.uses_built_in_training and work.optimizer == "sgd":
         normalizers, effective = _compute_normalizer_per_step_count(
             work, 1 if work.has_constant_lr else cohort.round, max_steps
@@ -113,7 +114,8 @@ def _compute_normalizer_per_step_count(work: LocalTrainingConfig, round: int, ma
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate
 
     def distances(mu: float) -> Vector:
-        moved, velocity = np.zeros(max_steps + 1), 0.0
+        moved = np.zeros(max_steps + 1)
+        velocity = 0.0
         for done, rate in enumerate(rates):
             gradient = 1.0 - mu * unit * float(moved[done])
             velocity = work.momentum * velocity + gradient

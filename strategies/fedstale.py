@@ -115,7 +115,8 @@ class FedStale(Rule[FedStaleState]):
     def ask(self, state: FedStaleState, cohort: Cohort) -> dict[str, SumRequest]:
         if state.betas is not None:
             return ask_per_client(state.betas, state.inverse, cohort)
-        a, inverse_p = state.inverse.population.weights[cohort.clients], state.inverse.get_factors(cohort)
+        a = state.inverse.population.weights[cohort.clients]
+        inverse_p = state.inverse.get_factors(cohort)
         requests: dict[str, SumRequest] = {
             # sum_S (a_i / p_i) (delta_i - beta h_i)
             "update": LinearSum(a * inverse_p, -self._get_beta(state) * (a * inverse_p)),

@@ -115,25 +115,26 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         if isinstance(self.probabilities, tuple) and len(self.probabilities) != count:
             text = f"has {len(self.probabilities)} entries for {count} clients; list one probability per client"
             raise ScenarioError(f"strategy.probabilities: {text}")
-        integers, numbers = np.zeros(count, np.int64), np.zeros(count)
+        integers = np.zeros(count, np.int64)
+        numbers = np.zeros(count)
         return ArrivalHistory(integers, integers, numbers, integers, numbers, integers, population)
 
     def ask(self, state: ArrivalHistory, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the weighted sum of the arriving updates, and that of the absent clients' stored updates."""
-        clients, a = cohort.clients, state.population.weights
+        clients = cohort.clients
+        a = state.population.weights
         p = self._estimate_probabilities(self._record_update_arrivals(state, cohort), cohort)
         b = self._compute_stored_update_weights(state, cohort, p)
-        stored, c = b[clients], (state.weight_sum[clients] + b[clients]) / (state.weight_count[clients] + 1)
+        stored = b[clients]
+        c = (state.weight_sum[clients] + b[clients]) / (state.weight_count[clients] + 1)
         # For a client's later arrival in this buffer, h_i is its previous arrival, which the first sum does not cover.
         again = np.flatnonzero(clients[1:] == clients[:-1]) + 1
         stored[again] = 0.0
         c[again] = self._compute_staleness_weights(
             self.memory_staleness, cohort.staleness[again - 1], p[clients[again]]
         )
-        w, scaled = (
-            self._compute_staleness_weights(self.staleness, cohort.staleness, p[clients]),
-            a[clients] / p[clients],
-        )
+        w = self._compute_staleness_weights(self.staleness, cohort.staleness, p[clients])
+        scaled = a[clients] / p[clients]
         return {
             "arrived": LinearSum(scaled * w, a[clients] * stored - scaled * c),
             "absent": LinearSum(np.zeros(len(a)), a * b, over="all memories"),
@@ -151,8 +152,10 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         weight_sum = state.weight_sum + self._compute_stored_update_weights(
             state, cohort, self._estimate_probabilities(after, cohort)
         )
-        weight_count, version = state.weight_count + 1, state.version.copy()
-        weight_sum[cohort.clients], weight_count[cohort.clients] = 0.0, 0
+        weight_count = state.weight_count + 1
+        version = state.version.copy()
+        weight_sum[cohort.clients] = 0.0
+        weight_count[cohort.clients] = 0
         last = np.append(cohort.clients[1:] != cohort.clients[:-1], True)
         version[cohort.clients[last]] = cohort.round - 1 - cohort.staleness[last]
         seen = state.population.weights[after.buffers > 0].sum()
@@ -166,7 +169,9 @@ class FedStaleAsync(Rule[ArrivalHistory]):
         probability.
         """
         clients = np.unique(cohort.clients)
-        buffers, last_step, interval = state.buffers.copy(), state.last_step.copy(), state.interval.copy()
+        buffers = state.buffers.copy()
+        last_step = state.last_step.copy()
+        interval = state.interval.copy()
         newest = np.minimum(cohort.round - last_step[clients], self.cutoff)
         interval[clients] = (buffers[clients] * interval[clients] + newest) / (buffers[clients] + 1)
         buffers[clients] += 1
@@ -185,7 +190,8 @@ class FedStaleAsync(Rule[ArrivalHistory]):
 
     def _compute_stored_update_weights(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
         """Return the weight (N,) of each client's stored update, given its age; 0 if there is no stored update."""
-        stored, b = np.flatnonzero(state.buffers), np.zeros(len(p))
+        stored = np.flatnonzero(state.buffers)
+        b = np.zeros(len(p))
         b[stored] = self._compute_staleness_weights(
             self.memory_staleness, cohort.round - 1 - state.version[stored], p[stored]
         )

@@ -122,18 +122,18 @@ class FedSteer(Rule[FedSteerState]):
 
     def start(self, params: Parameters, population: Population) -> FedSteerState:
         """Return FedSteer's initial state, in which the estimate of every client's update is zero."""
-        count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
+        count = population.num_clients
+        size = len(params)
+        listed = isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
         for key, message in self.find_problems_in(
             EnvironmentInfo(0, count)
         ):  # Some datasets give N only when they are loaded.
             raise ScenarioError(f"strategy.{key}: {message}")
-        inverse_probabilities, basis = (
-            inverse_probability.create_inverse_probabilities(
-                self.probabilities, population, read_option(self, "cutoff")
-            ),
-            np.zeros((len(core), size)),
+        inverse_probabilities = inverse_probability.create_inverse_probabilities(
+            self.probabilities, population, read_option(self, "cutoff")
         )
+        basis = np.zeros((len(core), size))
         return FedSteerState(
             inverse_probabilities, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0]
         )
@@ -148,7 +148,9 @@ class FedSteer(Rule[FedSteerState]):
         Each estimate is a linear combination of the core clients' stored updates. The participants' coefficients and
         the stored core updates are then refreshed.
         """
-        deltas, clients, weights = sums["deltas"], cohort.clients, state.inverse.population.weights
+        deltas = sums["deltas"]
+        clients = cohort.clients
+        weights = state.inverse.population.weights
         # All products use `einsum`, because the rounding of `@` depends on the number of threads.
         refitted = state.coefficients.copy()
         refitted[clients] = self._fit_basis_coefficients(state.basis, deltas)
@@ -157,7 +159,8 @@ class FedSteer(Rule[FedSteerState]):
         mixture = np.einsum("i,ik->k", weights, used) - np.einsum("i,ik->k", scaled, used[clients])
         update = np.einsum("k,kd->d", mixture, state.basis) + np.einsum("i,id->d", scaled, deltas)
 
-        basis, present = state.basis.copy(), np.isin(state.core, clients)
+        basis = state.basis.copy()
+        present = np.isin(state.core, clients)
         last = np.searchsorted(clients, state.core[present], side="right") - 1  # A buffer can hold a client twice.
         basis[present] = deltas[last] / len(basis)
         state = replace(state, inverse=state.inverse.update_estimate(cohort), basis=basis, coefficients=refitted)
@@ -168,7 +171,8 @@ class FedSteer(Rule[FedSteerState]):
 
         The inverse participation probabilities are reported too, if they are estimated.
         """
-        base, members = state.inverse.build_diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
+        base = state.inverse.build_diagnostics(cohort)
+        members = np.isin(np.arange(len(state.coefficients)), state.core)
         return replace(base, vectors={**base.vectors, "core": members.astype(np.int64)})
 
     def _fit_basis_coefficients(self, basis: Vector, deltas: Vector) -> Vector:
@@ -182,14 +186,18 @@ class FedSteer(Rule[FedSteerState]):
         The candidates are all clients seen so far. Each client's update is then expressed again as a linear combination
         of the new core clients' updates.
         """
-        seen, size = np.union1d(state.seen, cohort.clients), len(state.core)
+        seen = np.union1d(state.seen, cohort.clients)
+        size = len(state.core)
         updates = np.empty((len(seen), deltas.shape[1]))
         updates[np.searchsorted(seen, state.seen)] = state.updates
         updates[np.searchsorted(seen, cohort.clients)] = deltas
         importance = state.inverse.population.weights**2 * state.inverse.get_inverse_probabilities()
         chosen = select_by_matching_pursuit(updates, updates, importance[seen], size, self.ridge)
-        core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
-        core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size
+        core = np.full(size, -1)
+        basis = np.zeros_like(state.basis)
+        coefficients = np.zeros_like(state.coefficients)
+        core[: len(chosen)] = seen[chosen]
+        basis[: len(chosen)] = updates[chosen] / size
         coefficients[seen] = self._fit_basis_coefficients(basis, updates)
         if cohort.round < self.selection_rounds or len(seen) < size:
             return FedSteerState(state.inverse, core, basis, coefficients, True, seen, updates)
@@ -220,7 +228,8 @@ def select_by_matching_pursuit(
     candidates, targets = (
         rows / (np.sqrt(np.einsum("id,id->i", rows, rows)) + TINY)[:, None] for rows in (candidates, targets)
     )
-    gram, products = np.einsum("md,ld->ml", candidates, candidates), np.einsum("id,md->im", targets, candidates)
+    gram = np.einsum("md,ld->ml", candidates, candidates)
+    products = np.einsum("id,md->im", targets, candidates)
     penalties = ridge / np.maximum(importance, TINY**2)
     chosen: list[int] = []
     residual = products  # <target_i minus its fit, candidate_m>

@@ -81,7 +81,8 @@ class Fisher(Rule[Population]):
         """Divide the Fisher-weighted sum of the updates by the total Fisher information, coordinate by coordinate."""
         if len(cohort) == 0:
             return state, None
-        mean, fisher = sums["update"] / state.weights[cohort.clients].sum(), sums["fisher"]
+        mean = sums["update"] / state.weights[cohort.clients].sum()
+        fisher = sums["fisher"]
         is_positive = fisher > 0
         # `where` evaluates both branches, so the divisor must never be 0.
         update: Vector = np.where(is_positive, sums["moved"] / np.where(is_positive, fisher, 1.0), mean)

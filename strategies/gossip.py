@@ -140,7 +140,8 @@ def merge(
         factors = np.sqrt(np.divide(s2, variances, out=np.ones_like(s2), where=rescaled))
         corrected = rescaled & correct
         for k in np.flatnonzero(corrected.any(axis=0)).tolist():
-            part, chosen = tensors.slices[k], corrected[:, k, None]
+            part = tensors.slices[k]
+            chosen = corrected[:, k, None]
             centered = xbar[:, part]
             centered *= factors[:, k, None]
             centered += means[:, k, None]

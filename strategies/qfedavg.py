@@ -52,7 +52,8 @@ class QFedAvg(Rule[Population]):
 
     def after_training(self, lane: ClientHookInputs, trained: TrainedClients) -> dict[str, Rows]:
         assert lane.initial_losses is not None
-        loss, delta = np.maximum(lane.initial_losses, 0.0).astype(np.float64) + 1e-10, trained.delta
+        loss = np.maximum(lane.initial_losses, 0.0).astype(np.float64) + 1e-10
+        delta = trained.delta
         weight = loss**self.q
         square = np.asarray(np.einsum("ij,ij->i", delta, delta, dtype=np.float64))
         curvature = weight + self.q * weight / loss * square / lane.lr if lane.lr else weight

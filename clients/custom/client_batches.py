@@ -48,7 +48,8 @@ class ClientBatches:
         self.lr = work.get_lr(round) * adjustments.lr_factor
         self.dataset = ClientDataset(source, client, round, adjustments)
         self.num_examples = int(source.example_counts[client])
-        self._source, self._ids = source, ids
+        self._source = source
+        self._ids = ids
         self._augment = TrainingImageAugmenter(work.augment, seed, round) if work.augment else None
         self._batches = draw_batches(work, seed, round, ids, source.example_counts[ids]).stop_after(
             adjustments.max_steps
@@ -86,7 +87,9 @@ class ClientDataset(torch.utils.data.Dataset[tuple[Tensor, Tensor]]):
     """
 
     def __init__(self, source: ExampleSource, client: int, round: int, adjustments: LoopAdjustments) -> None:
-        self._source, self._client, self._round = source, client, round
+        self._source = source
+        self._client = client
+        self._round = round
         self._adjust_batch = adjustments.adjust_batch
 
     def __len__(self) -> int:
@@ -106,7 +109,8 @@ class QuadraticExampleSource:
     """Presents a quadratic problem as training examples: x is a client's optimum (its center), and y its curvature."""
 
     def __init__(self, data: QuadraticData, device: torch.device) -> None:
-        self._data, self._device = data, device
+        self._data = data
+        self._device = device
         self.normalized_black_pixel_value: Tensor | None = None
         self.dataset_key = id(data)
         self.example_counts = data.num_examples

@@ -78,7 +78,8 @@ def _encode_state_as_json_and_bytes(value: Any, where: str, parts: list[bytes]) 
         import torch
 
         flat = value.detach().cpu().contiguous().reshape(-1)
-        kind, dtype = "gpu tensor" if value.is_cuda else "tensor", str(value.dtype).removeprefix("torch.")
+        kind = "gpu tensor" if value.is_cuda else "tensor"
+        dtype = str(value.dtype).removeprefix("torch.")
         return [
             kind,
             dtype,
@@ -168,7 +169,8 @@ class ClientStateStore:
         """
         if self._round <= round:
             self._committed |= self._pending
-        self._round, self._pending = round, {}
+        self._round = round
+        self._pending = {}
 
     def save(self, folder: Path, stem: str) -> None:
         """Write the clients' custom training states to the checkpoint file `<folder>/<stem>.states.npz`.
@@ -181,11 +183,15 @@ class ClientStateStore:
     def load(self, folder: Path, stem: str, round: int) -> None:
         """Replace all clients' states with those in the checkpoint file that `save` wrote after `round`."""
         with np.load(folder / f"{stem}.states.npz", allow_pickle=False) as arrays:
-            self._committed, self._pending, self._round = _unpack_client_states_from_arrays(arrays, ""), {}, round
+            self._committed = _unpack_client_states_from_arrays(arrays, "")
+            self._pending = {}
+            self._round = round
 
     def clear(self) -> None:
         """Remove the states that custom training code has stored for all clients."""
-        self._committed, self._pending, self._round = {}, {}, 0
+        self._committed = {}
+        self._pending = {}
+        self._round = 0
 
     def snapshot(self) -> Arrays:
         """Export all clients' custom training states as NumPy arrays, from which `load_snapshot` can restore them.
@@ -202,10 +208,8 @@ class ClientStateStore:
     def load_snapshot(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
         """Restore all clients' custom training states, including the current round's, from the arrays of `snapshot`."""
         self._round = int(snapshot["round"][0])
-        self._committed, self._pending = (
-            _unpack_client_states_from_arrays(snapshot, ""),
-            _unpack_client_states_from_arrays(snapshot, "pending_"),
-        )
+        self._committed = _unpack_client_states_from_arrays(snapshot, "")
+        self._pending = _unpack_client_states_from_arrays(snapshot, "pending_")
 
 
 def _pack_client_states_into_arrays(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:

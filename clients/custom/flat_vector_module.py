@@ -44,11 +44,16 @@ class FlatVectorModule:
         is_exposed: bool = True,
         shared_frozen: Mapping[str, Tensor] | None = None,
     ) -> None:
-        self.module, self.layout, self.device, self.loss = module.to(device), layout, device, loss
-        self._buffer_mode, self.module_buffers = buffer_mode, ModuleBuffers(module, buffer_mode)
+        self.module = module.to(device)
+        self.layout = layout
+        self.device = device
+        self.loss = loss
+        self._buffer_mode = buffer_mode
+        self.module_buffers = ModuleBuffers(module, buffer_mode)
         self._is_trainable = {name: value.requires_grad for name, value in module.named_parameters()}
         self._weights = list_trainable_parameters(module)
-        self._shared_frozen, self._is_exposed = shared_frozen or {}, is_exposed
+        self._shared_frozen = shared_frozen or {}
+        self._is_exposed = is_exposed
         frozen = {name: value for name, value in module.named_parameters() if is_exposed and not value.requires_grad}
         self._frozen = [
             (value, value.detach().clone()) for name, value in frozen.items() if name not in self._shared_frozen
@@ -149,7 +154,8 @@ class FlatVectorModule:
         """
         tensors = self._get_dense_state_dict()
         for name, value in tensors.items():
-            shape, expected = np.shape(named[name]) if name in named else None, tuple(value.shape)
+            shape = np.shape(named[name]) if name in named else None
+            expected = tuple(value.shape)
             if shape != expected:
                 got = "is missing" if shape is None else f"has shape {shape}"
                 raise PluginError(f"{where}: {what} {name} {got}, but the model's tensor has shape {expected}")
@@ -180,7 +186,8 @@ class FlatVectorModule:
 
 def describe_nonfinite_entries(layout: Layout, update: npt.NDArray[np.float32]) -> str:
     """Return a message that says how many entries of a client's update are NaN or infinite, and where the first is."""
-    names, offsets = layout.names + layout.buffers.names, np.cumsum((0, *layout.sizes, *layout.buffers.sizes))
+    names = layout.names + layout.buffers.names
+    offsets = np.cumsum((0, *layout.sizes, *layout.buffers.sizes))
     invalid = np.flatnonzero(~np.isfinite(update))
     tensor = int(np.searchsorted(offsets, invalid[0], side="right")) - 1
     return (

@@ -145,7 +145,8 @@ class UserTrainingCodeKernel:
     name = "custom"
 
     def __init__(self, work: CustomTraining, hook_runner: StepHookRunner | None = None) -> None:
-        self._work, self._hook_runner = work, hook_runner
+        self._work = work
+        self._hook_runner = hook_runner
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
         """Return each client's model as personalized by the user's custom training code.
@@ -171,7 +172,8 @@ class UserTrainingCodeKernel:
     ) -> LaneResult:
         """Call the user's training code for each client in turn, and return the clients' updates and new states."""
         self._reject_unsupported(adjustments)
-        inputs, results = custom_inputs or CustomTrainingInputs({}), []
+        inputs = custom_inputs or CustomTrainingInputs({})
+        results = []
         with open_step_hooks(self._hook_runner, adjustments, params, clients, round) as hooks:
             for row, client in enumerate(clients.tolist()):
                 # Each client gets a copy, so that it cannot see another client's changes.
@@ -223,7 +225,8 @@ class UserTrainingCodeKernel:
 
 
 def _is_set(adjustments: TrainingAdjustments, name: str) -> bool:
-    value, default = getattr(adjustments, name), getattr(NO_ADJUSTMENTS, name)
+    value = getattr(adjustments, name)
+    default = getattr(NO_ADJUSTMENTS, name)
     return value is not None if default is None else bool(value != default)
 
 

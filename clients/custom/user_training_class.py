@@ -90,8 +90,12 @@ class _UserTrainingAdapter:
         codec: Codec | None = None,
         recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None,
     ) -> None:
-        self._codec, self._recorded = codec, recorded
-        self._user_object, self._model, self._work, self._seed = user_object, model, work, seed
+        self._codec = codec
+        self._recorded = recorded
+        self._user_object = user_object
+        self._model = model
+        self._work = work
+        self._seed = seed
         self._source: ExampleSource
         if isinstance(data, QuadraticData):
             self._source = QuadraticExampleSource(data, model.device)
@@ -118,7 +122,8 @@ class _UserTrainingAdapter:
         """Like `train`, with the hooks' learning rate and batches."""
         batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model, adjustments)
         self._model.load(start)
-        params, buffers = start[: self._model.layout.size], self._model.read_buffers()
+        params = start[: self._model.layout.size]
+        buffers = self._model.read_buffers()
         if self._recorded is not None:
             return self._replay_update_from_saved_scalars(client, round, batches, params)
         client_state = None if state is None else deserialize_state(state, str(self._model.device))
@@ -187,7 +192,8 @@ class _UserTrainingAdapter:
 
     def _build_batch_norm_error_hint(self, client: int, error: Exception) -> str:
         """Return advice to add to a training error if batch normalization failed on a last batch of one example."""
-        work, count = self._work, int(self._source.example_counts[client])
+        work = self._work
+        count = int(self._source.example_counts[client])
         has_batch_of_one = work.epochs is not None and not work.drop_last and count > 1 and count % work.batch_size == 1
         return (
             f"; {BATCH_OF_ONE_ADVICE}"
@@ -326,7 +332,8 @@ class _UserTrainingAdapter:
         ------
         PluginError : the user's code trained a different module and did not return the buffers that training changes.
         """
-        current, buffer_layout = self._model.read_buffers(), self._model.layout.buffers
+        current = self._model.read_buffers()
+        buffer_layout = self._model.layout.buffers
         if isinstance(returned, nn.Module):
             return current
         named = [name for name in buffer_layout.names if isinstance(returned, Mapping) and name in returned]

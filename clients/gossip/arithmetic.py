@@ -121,7 +121,8 @@ class GpuArithmetic(Arithmetic):
         for k, row in enumerate(rows):
             xbar = self._average(row)
             moments = self._download([self._measure_model(xbar)], 1)
-            mean, variance = moments.means[0], moments.variances[0]
+            mean = moments.means[0]
+            variance = moments.variances[0]
             s2 = np.einsum("i,il->l", row.variance_weights, row.variances)
             rescaled, found.vanished[k] = find_rescaled(mean, variance, s2, np.array(row.is_one_model))
             factor = np.sqrt(np.divide(s2, variance, out=np.ones(len(s2)), where=rescaled))

@@ -182,7 +182,8 @@ class GossipNode(Node):
 
     def _encode(self, round: int, sent: ModelsSentToNeighbors, gradients: Models) -> ModelsSentToNeighbors:
         """Add what the neighbors decode. `merge` stores it only for the clients that turn out to have a neighbor."""
-        settings, size = self.settings, self.trainer.layout.size
+        settings = self.settings
+        size = self.trainer.layout.size
         if settings.compression is not None:
             compressor = UplinkCompressor(settings.compression, {}, self.trainer.get_learning_rate, round)
 
@@ -240,7 +241,8 @@ class GossipNode(Node):
         return self._report_variances(found)
 
     def _merge_and_store(self, round: int, clients: Ids, merges: Sequence[ClientMerge]) -> AveragingVarianceStatistics:
-        settings, layout = self.settings, self.trainer.layout
+        settings = self.settings
+        layout = self.trainer.layout
         inputs = [one.collect_models(settings.average, layout.size, settings.seed, round) for one in merges]
         models, found = self.arithmetic.merge(inputs, correct=settings.restores_variance)
         if layout.buffers.local:
@@ -310,7 +312,8 @@ class GossipNode(Node):
 
         `totals` holds each node's `sum_models`. Node 0 also scores the mean model.
         """
-        evaluator, arithmetic = self.evaluator, self.arithmetic
+        evaluator = self.evaluator
+        arithmetic = self.arithmetic
         mean = arithmetic.create_sum(len(totals[0]))
         for _, total in sorted(totals.items()):
             mean += total

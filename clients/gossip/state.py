@@ -72,7 +72,8 @@ class GossipSettings:
 
     def declare_arrays(self, trainer: Trainer) -> dict[str, StoredArray]:
         """Return the arrays that each client stores besides those of its hooks."""
-        layout, optimizer = trainer.layout, create_optimizer(trainer.work)
+        layout = trainer.layout
+        optimizer = create_optimizer(trainer.work)
         arrays = {MODEL: StoredArray(layout.num_param_and_buffer_elements)}
         if self.keeps_optimizer and optimizer.num_state_vectors:
             vectors = optimizer.num_state_vectors * trainer.segments.full_layout.size

@@ -69,7 +69,8 @@ class OwnModelTraining:
         return [slice(first, first + step) for first in range(0, count, step)]
 
     def _prepare_batch(self, rows: slice) -> PreparedTrainingTask:
-        clients, layout = self.arrays["clients"][rows], self.node.trainer.layout
+        clients = self.arrays["clients"][rows]
+        layout = self.node.trainer.layout
         pulls = locate_pulls(clients, self.pulled)
         models = self.node.store.read(MODEL, clients)[1]
         shared = slice(layout.size if layout.buffers.local else None)
@@ -89,7 +90,9 @@ class OwnModelTraining:
         return started
 
     def _train_batch(self, started: PreparedTrainingTask) -> TrainedModels:
-        clients, models, size = started.task.clients, started.task.params, self.node.trainer.layout.size
+        clients = started.task.clients
+        models = started.task.params
+        size = self.node.trainer.layout.size
         gradients = np.zeros((len(clients), size if self.tracks_gradients else 0), np.float32, like=models)
         steps = np.zeros(len(clients), np.int64)
         succeeded = np.zeros(len(clients), bool)
@@ -110,7 +113,8 @@ class OwnModelTraining:
         return TrainedModels(models, gradients, steps, succeeded, [started.run(deliver)])
 
     def run(self) -> TrainedModels:
-        count, arithmetic = len(self.arrays["clients"]), self.arithmetic
+        count = len(self.arrays["clients"])
+        arithmetic = self.arithmetic
         batches = self._split()
         if len(batches) == 1:
             only = self._train_batch(self._prepare_batch(batches[0]))

@@ -35,7 +35,8 @@ class _Filling(BuiltInHook):
     paused: ParametersFrozenThisRound
 
     def before_upload(self, inputs: ClientHookInputs, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
-        store, paused = self.store, self.paused
+        store = self.store
+        paused = self.paused
         filled = {
             name: paused.fill_untrained_entries(vectors[name], inputs.server_copies.get(name))
             for name in (DELTA, *inputs.server_copies)

@@ -43,12 +43,14 @@ class ClientFeatures:
     normalized_black_pixel_value = None
 
     def __init__(self, backbone: FrozenBackbone, data: ClientData, batch_size: int, device: torch.device) -> None:
-        self.backbone, self.data = backbone, data
+        self.backbone = backbone
+        self.data = data
         self.example_counts = data.num_examples
         self.bytes_per_example = 4 * prod(backbone.feature_shape)
         self.dataset_key = id(self)
         self.cache = FeatureCache(backbone.head.whole, data.nbytes)
-        self._chunk, self._device = min(batch_size, MAX_CHUNK), device
+        self._chunk = min(batch_size, MAX_CHUNK)
+        self._device = device
 
     def has_features(self, client: int) -> bool:
         """Return whether the client can train on features, with the buffers that are loaded into the module."""
@@ -66,7 +68,8 @@ class ClientFeatures:
     def _compute_features(self, client: int) -> Entry:
         """Return the client's features and targets, or nothing if it has no examples or they are random."""
         count = int(self.example_counts[client])
-        features, targets = torch.empty((count, *self.backbone.feature_shape)), []
+        features = torch.empty((count, *self.backbone.feature_shape))
+        targets = []
         for first in range(0, count, self._chunk):
             examples = read_fixed_examples(self.data, client, np.arange(first, min(first + self._chunk, count)))
             if examples is None:
@@ -93,7 +96,8 @@ def find_client_features(
     backbone = find_cacheable_backbone(config, module, read_trial_batch, tuned=choice.kernel in TUNED_KERNELS)
     if backbone is None:
         return None
-    device, counts = next(module.parameters()).device, data.num_examples
+    device = next(module.parameters()).device
+    counts = data.num_examples
     if not choice.is_sequential and work.batch_size * backbone.saved_flops < MIN_FLOPS_TO_LEAVE_LANES[device.type]:
         return None
     rounds_per_pass = counts.sum() / max(1, count_processed_examples(work, counts).sum())

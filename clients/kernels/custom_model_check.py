@@ -96,7 +96,9 @@ def check_custom_model(
     from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp, trace_dense_network
 
     buffers = ModuleBuffers(module, config.buffer_mode)
-    before, model_name, frozen_hashes = buffers.read(), format_model_name(config, module), hash_frozen_tensors(module)
+    before = buffers.read()
+    model_name = format_model_name(config, module)
+    frozen_hashes = hash_frozen_tensors(module)
     # A model may change its input in place. In earlier releases, the changed batch took part in the choice of a kernel.
     read: Callable[[], Tensor] = x.clone if rules.thorough_trials else lambda: x
     unbatchable = _explain_why_model_cannot_batch(module)
@@ -106,10 +108,8 @@ def check_custom_model(
         random_generators.seed_global_generators(_TRIAL_SEED, x.device)
         versions = _read_parameter_version_counters(module)
         output = _compute_and_check_model_output(model_name, module, read(), y, loss, outputs)
-        is_random, changed_buffers = (
-            random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device),
-            buffers.find_changed_buffers(before),
-        )
+        is_random = random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device)
+        changed_buffers = buffers.find_changed_buffers(before)
         edited = [
             name for name, version in _read_parameter_version_counters(module).items() if versions.get(name) != version
         ]
@@ -209,7 +209,8 @@ def _reject_changing_model_attributes(model_name: str, module: nn.Module, x: Ten
 
     Other worker processes would not see such state. A cache that is filled only once is allowed.
     """
-    module_state, loss_state = hash_module_attributes(module), loss.hash_internal_state()
+    module_state = hash_module_attributes(module)
+    loss_state = loss.hash_internal_state()
     random_generators.seed_global_generators(_TRIAL_SEED, x.device)
     with torch.no_grad():
         loss.compute_per_example(module(x), y)
@@ -281,10 +282,13 @@ def _check_vmap_gradients(
     """
     x = read()
     # The second client's batch is padded, which reveals a model whose examples affect each other.
-    weights, short = list_trainable_parameters(module), max(1, len(x) // 2)
+    weights = list_trainable_parameters(module)
+    short = max(1, len(x) // 2)
     try:
         scale = torch.zeros((2, len(x)), device=x.device)
-        scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # The other rows are padding.
+        # The other rows are padding.
+        scale[0] = 1.0 / len(x)
+        scale[1, :short] = 1.0 / short
         stacked = {n: w.detach().expand(2, *w.shape) for n, w in module.named_parameters() if w.requires_grad}
         stepper = VmapTrainingStepper(module, loss)
         targets = torch.stack([y, y])

@@ -141,7 +141,8 @@ class CpuExampleSource:
     """Supplies training examples by reading them from the dataset on the CPU and copying each batch to the device."""
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
-        self._data, self._device = data, device
+        self._data = data
+        self._device = device
         self.targets = TargetSpec.from_data(data)
         self.seeded_data = data if isinstance(data, SeededClientData | LazyData) else None
         """The dataset if it may draw random numbers when it returns training batches, and otherwise None."""
@@ -178,9 +179,13 @@ class OnDeviceExampleSource:
     def __init__(self, data: Partitioned, device: torch.device) -> None:
         self._data = data  # This reference keeps `id(data)`, the key in `_DEVICE_DATASETS`, from being reused.
         self.targets = TargetSpec.from_data(data)
-        self._x, self._y = _move_dataset(data.x, device), _move_dataset(data.y, device)
-        self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
-        self._statistics, self.normalized_black_pixel_value = None, None
+        self._x = _move_dataset(data.x, device)
+        self._y = _move_dataset(data.y, device)
+        self._order = data.order
+        self._offsets = data.offsets
+        self._divisor = data.divisor
+        self._statistics = None
+        self.normalized_black_pixel_value = None
         if data.mean is not None and data.std is not None:
             self._statistics = copy_to_tensor(data.mean, device), copy_to_tensor(data.std, device)
             self.normalized_black_pixel_value = -self._statistics[0] / self._statistics[1]
@@ -194,7 +199,8 @@ class OnDeviceExampleSource:
 
         `positions` has one row per client, with indices into that client's examples.
         """
-        starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
+        starts = self._offsets[clients]
+        last = self._offsets[clients + 1] - 1
         indices = np.minimum(positions + starts[:, None], last[:, None])
         index = as_readonly_tensor(self._order[indices].reshape(-1), self._device)
         x = self._x.index_select(0, index).view(*positions.shape, *self._x.shape[1:])  # (C, B, *input_shape)
@@ -242,16 +248,19 @@ def iterate_minibatches_per_local_step(
     The clients must be sorted by their number of steps, in descending order.
     """
     # If all clients have the same batch sizes, the table of sizes has a single row.
-    batch_sizes, clients_per_row = batches.batch_sizes, len(clients) if batches.batch_sizes.is_uniform else 1
+    batch_sizes = batches.batch_sizes
+    clients_per_row = len(clients) if batches.batch_sizes.is_uniform else 1
     padded_size = batches.positions.shape[2]
     parts = _group_steps_into_data_loading_ranges(source, len(batch_sizes.active_counts), len(clients) * padded_size)
     training = [slice(0, batch_sizes.active_counts[part.start] * clients_per_row) for part in parts]
     blocks = [_MinibatchBlock(clients[rows], rows, part) for rows, part in zip(training, parts, strict=True)]
     for part, (x, y) in zip(parts, _load_minibatch_blocks(source, blocks, batches, augment), strict=True):
-        first, active = part.start, batch_sizes.active_counts[part]
+        first = part.start
+        active = batch_sizes.active_counts[part]
         scale = copy_to_tensor(batch_sizes.example_weights[: active[0], part], device)
         for k, count in enumerate(active):
-            rows, width = count * clients_per_row, batch_sizes.max_sizes[first + k]
+            rows = count * clients_per_row
+            width = batch_sizes.max_sizes[first + k]
             columns = slice(
                 k * padded_size, k * padded_size + width
             )  # x is (A, K * B, ...); these are the columns of step k.
@@ -299,7 +308,8 @@ def load_client_examples(
     augment: TrainingImageAugmenter | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return some of a client's examples, with the random transforms of the local step with index `step`."""
-    clients, block = np.array([client]), positions[None, None]
+    clients = np.array([client])
+    block = positions[None, None]
     if isinstance(source, CpuExampleSource) and source.seeded_data is not None:
         x, y = source.to_tensors(source.seeded_data.batches(clients, block, np.array([[len(positions)]]), round, step))
     else:

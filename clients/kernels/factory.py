@@ -89,7 +89,11 @@ class KernelFactory:
     def _choose_for_whole_model(self) -> KernelChoice:
         targets = TargetSpec.from_data(self.data)
         tokens = targets.has_integer_inputs
-        config, module, loss, shape, sample = self.config, self.module, self.loss, self.data.input_shape, None
+        config = self.config
+        module = self.module
+        loss = self.loss
+        shape = self.data.input_shape
+        sample = None
         if config.training_kernel_name == "sequential" and not loss.is_custom:
             # The tests would cost several training steps of a large model, on every host.
             self.module_check = CustomModelCheckResult("sequential", "the model is pretrained")
@@ -97,7 +101,8 @@ class KernelFactory:
             sample = self._read_trial_batch()
             outputs = loss.count_output_units(targets)
             self.module_check = check_custom_model(config, module, *sample, loss, outputs, rules=self.work.rules)
-        device, check = str(self.device), self.module_check
+        device = str(self.device)
+        check = self.module_check
         choice = choose_kernel(config, self.work, module, shape, device, loss, tokens=tokens, module_check=check)
         if selection.prefers_native(self.work, module, to_lanes=not choice.is_sequential):
             try:
@@ -126,7 +131,8 @@ class KernelFactory:
     def _choose_native(
         self, sample: tuple[torch.Tensor, torch.Tensor] | None, *, tokens: bool, allows_python: bool = True
     ) -> KernelChoice:
-        module, loss = self.module, self.loss
+        module = self.module
+        loss = self.loss
         if self.device.type != "cpu":
             raise UnsupportedError(f"it runs on a CPU, and the device is {self.device}")
         if self.config.training_kernel_name in ("quadratic", "sequential"):
@@ -174,7 +180,8 @@ class KernelFactory:
         runner = self.create_hook_runner(data, work, self.device)
         if choice.native is not None:
             return NativeKernel(choice.native, runner, self.module_buffers)
-        module, check = self.module, self.module_check or _BUILT_IN
+        module = self.module
+        check = self.module_check or _BUILT_IN
         common = (self.layout, data, work, self.seed, self.device)
         norm_layers = check.running_stats_layers
         if choice.layers is not None:

@@ -46,7 +46,9 @@ def take_heavy_ball_step(
 
     `velocities` is empty without momentum, and `shifts` without a drift correction.
     """
-    work, weights, gradients = update.work, list(weights), list(gradients)
+    work = update.work
+    weights = list(weights)
+    gradients = list(gradients)
     decay = work.weight_decay
     if shifts:
         gradients = list(torch_private.foreach_add(gradients, list(shifts)))
@@ -110,7 +112,8 @@ def _step_fused(
 def _is_fused_step_exact() -> bool:
     """Return whether the fused step has the bits of the unfused one, which depends on how PyTorch was compiled."""
     values = torch.randn((3, 101 * _SIMD_BLOCK), generator=torch.Generator().manual_seed(0), dtype=torch.float32)
-    fused, unfused = values.clone(), values.clone()
+    fused = values.clone()
+    unfused = values.clone()
     for decay in (0.0, 0.3):
         _step_fused([fused[0]], [fused[1]], [fused[2]], 0.7, 0.9, decay)
         _step_unfused([unfused[0]], [unfused[1]], [unfused[2]], 0.7, 0.9, decay)

@@ -125,11 +125,13 @@ def choose_kernel(
         return KernelChoice("sequential", 1, f"client.{work.memory_saving_option} is set")
     if module_check is not None and module_check.kernel == "sequential":
         return KernelChoice("sequential", 1, module_check.reason)
-    name, note = config.training_kernel_name if module_check is None else module_check.kernel, ""
+    name = config.training_kernel_name if module_check is None else module_check.kernel
+    note = ""
     if module_check is not None and module_check.stack_loss is not None:
         loss = module_check.stack_loss
     if name == "stack" and not loss.has_analytic_gradient:
-        name, note = "vmap", f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
+        name = "vmap"
+        note = f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
     if device_type == "cpu" and (config.is_convolutional or (config.is_custom_module and has_convolutions(module))):
@@ -267,5 +269,6 @@ def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ..
 
 def _make_dummy_input_batch(module: nn.Module, input_shape: tuple[int, ...], tokens: bool) -> Tensor:
     """Return a batch of one example of zeros on the module's device."""
-    dtype, device = torch.int64 if tokens else torch.float32, next(module.parameters()).device
+    dtype = torch.int64 if tokens else torch.float32
+    device = next(module.parameters()).device
     return torch.zeros((1, *input_shape), dtype=dtype, device=device)

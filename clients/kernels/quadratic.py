@@ -50,7 +50,9 @@ class QuadraticKernel:
         self, data: QuadraticData, work: LocalTrainingConfig, seed: int, hook_runner: StepHookRunner | None = None
     ) -> None:
         self._hook_runner = hook_runner
-        self._data, self._work, self._seed = data, work, seed
+        self._data = data
+        self._work = work
+        self._seed = seed
         self._update = OptimizerStepSettings.from_config(work)
 
     @np.errstate(over="ignore", invalid="ignore")  # The check of the updates reports an overflow and names the client.
@@ -77,10 +79,12 @@ class QuadraticKernel:
     ) -> LaneResult:
         update = self._update.for_round(round, adjustments)
         work = update.work
-        centers, curvature = self._data.centers[clients], self._data.curvature[clients, None]
+        centers = self._data.centers[clients]
+        curvature = self._data.curvature[clients, None]
         start = np.broadcast_to(params.astype(np.float64), centers.shape)
         local = start.copy()
-        slots, earlier_steps = np.zeros((len(clients), update.optimizer.num_state_vectors, local.shape[1])), None
+        slots = np.zeros((len(clients), update.optimizer.num_state_vectors, local.shape[1]))
+        earlier_steps = None
         if optimizer_state is not None and update.optimizer.num_state_vectors:
             stored_vectors, earlier_steps = unflatten_optimizer_state(
                 optimizer_state, local.shape[1], update.optimizer.num_state_vectors
@@ -115,7 +119,8 @@ class QuadraticKernel:
                 gradient = curvature * offset
             else:
                 hooked = _HookedStep(hooks, step + 1, settings.rate, local, noise, active)
-                gradient, noise = hooked.compute_gradient(local), None
+                gradient = hooked.compute_gradient(local)
+                noise = None
                 losses += hooked.losses
                 compute_gradient = hooked.compute_gradient
             if adjustments.on_step is not None:
@@ -178,7 +183,8 @@ class _HookedStep:
     def __init__(
         self, hooks: LaneHooks, number: int, lr: float, local: Matrix, noise: Matrix | None, active: Ids
     ) -> None:
-        self._hooks, self._noise = hooks, noise
+        self._hooks = hooks
+        self._noise = noise
         self.losses = np.zeros(len(local))
         only = np.zeros(1, np.int64)
         self._steps = {}
@@ -191,7 +197,8 @@ class _HookedStep:
         for row, step in self._steps.items():
             moved = replace(step, get_model=partial(self._place_model, points, row))
             loss, gradient = self._hooks.compute_gradient(moved)
-            self.losses[row], gradients[row] = loss.item(), gradient.numpy()
+            self.losses[row] = loss.item()
+            gradients[row] = gradient.numpy()
         return gradients
 
     def _place_model(self, points: Matrix, row: int) -> FunctionalModel:

@@ -231,7 +231,8 @@ class KernelCorrectnessCheck:
         """Return the name of the first parameter or buffer in which two results differ by more than rounding."""
         nudged = nudged or expected
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
-        sizes, update_norm = [weight.numel() for _, weight in named], _compute_total_tensor_norm([expected.update])
+        sizes = [weight.numel() for _, weight in named]
+        update_norm = _compute_total_tensor_norm([expected.update])
         updates = (torch.split(result.update, sizes) for result in (actual, expected, nudged))
         for (name, weight), *changes in zip(named, *updates, strict=True):
             if _differs(*changes, scale=_compute_total_tensor_norm([weight]) + update_norm):

@@ -96,14 +96,16 @@ class SequentialKernel:
         self._views = self._get_parameter_views()
         # A forward pass may give a parameter new memory: `weight.data = ...`, or an RNN's `flatten_parameters()`.
         self._weights_may_move = is_custom or any(isinstance(layer, nn.RNNBase) for layer in module.modules())
-        self._module_buffers, self._is_custom, self._running_stats_layers, self._uses_backward = (
-            module_buffers,
-            is_custom,
-            running_stats_layers,
-            uses_backward,
-        )
-        self._loss, self._layout = loss, layout
-        self._source, self._work, self._seed, self._device = create_example_source(data, device), work, seed, device
+        self._module_buffers = module_buffers
+        self._is_custom = is_custom
+        self._running_stats_layers = running_stats_layers
+        self._uses_backward = uses_backward
+        self._loss = loss
+        self._layout = layout
+        self._source = create_example_source(data, device)
+        self._work = work
+        self._seed = seed
+        self._device = device
         self._deltas = PerClientScratchMatrix(layout.size, device)
         self._update = OptimizerStepSettings.from_config(work)
         self._optimizer = self._update.optimizer
@@ -121,8 +123,11 @@ class SequentialKernel:
         batches = draw_lane_batches(
             self._work, self._seed, round, clients, self._source.example_counts[clients], adjustments
         )
-        steps, update, size = batches.steps, self._update.for_round(round, adjustments), self._layout.size
-        deltas, slots = self._deltas.get_rows(len(clients)), self._slots.get_rows(len(clients))
+        steps = batches.steps
+        update = self._update.for_round(round, adjustments)
+        size = self._layout.size
+        deltas = self._deltas.get_rows(len(clients))
+        slots = self._slots.get_rows(len(clients))
         earlier_steps = self._load_optimizer_state(slots, optimizer_state)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
         # No matrix product reads the starting weights, so they need no aligned copy.
@@ -233,7 +238,8 @@ class SequentialKernel:
         hooks: LaneHooks | None,
     ) -> Tensor:
         """Run all local steps of one client, whose weights are already loaded, and return the sum of the losses."""
-        total, round = torch.zeros((), dtype=torch.float64, device=self._device), batches.round
+        total = torch.zeros((), dtype=torch.float64, device=self._device)
+        round = batches.round
         augment = TrainingImageAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
         examples = data_loading.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
         model = None if hooks is None else self._lend_model(hooks)
@@ -245,7 +251,8 @@ class SequentialKernel:
                 model.key = key
                 positions = batches.positions[row, number - 1]
                 step = hooks.begin_step(row, number, settings.rate, (x, y), positions, lambda: model)
-                x, y = step.x, step.y
+                x = step.x
+                y = step.y
                 if hooks.changes_gradients or not len(x):
                     differentiate = partial(self._compute_hooked_gradients, hooks, step, model)
             loss = None

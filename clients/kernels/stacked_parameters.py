@@ -106,10 +106,8 @@ class StackedClientParameters:
         if self.adaptive_rates is not None:
             self._zero_fixed_entries(gradients)
             # Read the gradients before `apply_gradients` overwrites them, then rescale the common step for each client.
-            factor, before = (
-                self.adaptive_rates.compute_lr_multipliers(gradients),
-                [weight.clone() for weight in self.weights],
-            )
+            factor = self.adaptive_rates.compute_lr_multipliers(gradients)
+            before = [weight.clone() for weight in self.weights]
             replace(self, adaptive_rates=None).apply_gradients(update, gradients, unused)
             scale_optimizer_step_per_client(before, self.weights, factor)
             self.adaptive_rates.update_lr_multipliers(before, self.weights)

@@ -35,7 +35,8 @@ def list_parameters_by_last_use(module: nn.Module, x: Tensor) -> list[str]:
     with restoring_generators(x.device), restoring_module_tensors(module), evaluation_mode([module]):
         with torch.enable_grad():
             output = module(x)
-        pending, visited = [output.grad_fn], {None}
+        pending = [output.grad_fn]
+        visited = {None}
         while pending:
             if (node := pending.pop()) in visited:
                 continue

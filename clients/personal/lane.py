@@ -47,9 +47,15 @@ class PersonalizedTrainingLane:
         self.state = {
             name: export(rows) for name, rows in parts.items() if name not in (PRIVATE_TENSORS, PERSONAL_BUFFERS)
         }
-        self._run, self._segments, self._device, self._export = run, segments, device, export
-        self._count, self._start, self._size = len(parts[PRIVATE_TENSORS]), start, segments.full_layout.size
-        self._private, self._personal_buffers = parts[PRIVATE_TENSORS], parts[PERSONAL_BUFFERS]
+        self._run = run
+        self._segments = segments
+        self._device = device
+        self._export = export
+        self._count = len(parts[PRIVATE_TENSORS])
+        self._start = start
+        self._size = segments.full_layout.size
+        self._private = parts[PRIVATE_TENSORS]
+        self._personal_buffers = parts[PERSONAL_BUFFERS]
         self._trained_copy = False
         self._examples = np.zeros(self._count, np.int64)
         self._result: LaneResult | None = None
@@ -116,10 +122,8 @@ class PersonalizedTrainingLane:
         This model is not sent to the server.
         """
         self._copy_updates_of_earlier_phases()
-        start, num_buffers = (
-            self._device.move_array(start.astype(np.float32, copy=False)),
-            self._personal_buffers.shape[1],
-        )
+        start = self._device.move_array(start.astype(np.float32, copy=False))
+        num_buffers = self._personal_buffers.shape[1]
         shift = (
             self._compute_proximal_gradient_constant(start if anchor is None else anchor, proximal_mu)
             if proximal_mu
@@ -139,7 +143,8 @@ class PersonalizedTrainingLane:
         )
         self._examples += result.examples
         if result.buffers is not None:
-            self._personal_buffers, self._trained_copy = result.buffers[:, :num_buffers], True
+            self._personal_buffers = result.buffers[:, :num_buffers]
+            self._trained_copy = True
         return self._export(start + result.deltas)
 
     def update_buffers(self, params: Rows) -> None:
@@ -174,11 +179,13 @@ class PersonalizedTrainingLane:
         ------
         ValueError : the personalization method has not called `train`.
         """
-        result, segments = self._result, self._segments
+        result = self._result
+        segments = self._segments
         if result is None:
             raise ValueError("the `train` method of a personalization method must call lane.train() at least once")
         private = self._private[:, : segments.private.size] + segments.extract_params_by_role(result.deltas, "private")
-        shared_buffers, personal_buffers = None, self._personal_buffers
+        shared_buffers = None
+        personal_buffers = self._personal_buffers
         if result.buffers is not None:
             private = _append_buffers_to_parameters(
                 private, segments.extract_buffers_by_role(result.buffers, "private")

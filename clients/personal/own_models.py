@@ -27,7 +27,8 @@ def build_client_models(node: Node, params: Parameters, clients: Ids, round: int
 
     `params` is the server's model, one row per client, or empty if the node holds the models.
     """
-    store, size = node.store, node.trainer.layout.size
+    store = node.store
+    size = node.trainer.layout.size
     store.commit_or_roll_back(round)
     if node.model_store is not None and not len(params):
         params = store.read(node.model_store, clients)[1]
@@ -67,7 +68,8 @@ def evaluate_clients(
     With `personal`, the model is fine-tuned for `epochs` at `lr`, or at the round's rate if that is None. `shared` has
     the server's arrays for `PersonalMethod.predict`. A score that is not evaluated is NaN. Nothing is stored.
     """
-    store, trainer = node.store, node.trainer
+    store = node.store
+    trainer = node.trainer
     store.commit_or_roll_back(round)
     has_state = _have_custom_state(node, clients)
     current, last_seen = np.full((2, len(clients)), np.nan)
@@ -92,7 +94,8 @@ def evaluate_clients(
 
 def find_personalized_clients(node: Node, round: int) -> Ids:
     """Return the sorted IDs of the clients that have a model of their own after `round`."""
-    store, ids = node.store, set()
+    store = node.store
+    ids = set()
     store.commit_or_roll_back(round)
     for name in store.memories.keys() & {PERSONAL_STATE, OWN_BUFFERS, node.model_store}:
         ids |= {client for client, _ in store.memories[name].items()}

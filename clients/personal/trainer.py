@@ -93,11 +93,15 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
 
     def __init__(self, whole: Trainer, method: PersonalMethod, clip_update: float | None) -> None:
         vars(self).update(vars(whole))  # The settings and the kernel are those of the whole model.
-        self.full_model_trainer, self.method, self.work = whole, method, replace(self.work, clip_update=clip_update)
+        self.full_model_trainer = whole
+        self.method = method
+        self.work = replace(self.work, clip_update=clip_update)
         self.segments = assign_shared_private_or_frozen(
             whole.module, whole.layout, method, self._config.private_tensor_patterns, self._read_inputs_for_head()
         )
-        self.layout, self.lane_splitter, self.batching_key = self.segments.shared, None, whole
+        self.layout = self.segments.shared
+        self.lane_splitter = None
+        self.batching_key = whole
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
         self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else TrainingDevice(self._device)
@@ -177,7 +181,8 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         """Return each client's full personalized model, and a mask of the clients that have a stored personal state."""
         states, seen = self._read_personal_states(clients)
         parts = self._state_layout.unpack(states)
-        models, size = self._assemble_full_client_models(params, parts[PRIVATE_TENSORS]), self.segments.full_layout.size
+        models = self._assemble_full_client_models(params, parts[PRIVATE_TENSORS])
+        size = self.segments.full_layout.size
         state = {
             name: self._copy_array_if_method_is_plugin(parts[name]) for name in self._state_layout.method_vector_names
         }
@@ -301,10 +306,8 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         seen = np.zeros(len(clients), bool)
         seen[positions] = True
         if len(positions) < len(clients):
-            stored, rows = (
-                rows,
-                np.broadcast_to(self._state_layout.initial_state, (len(clients), self.personal_state_size)).copy(),
-            )
+            stored = rows
+            rows = np.broadcast_to(self._state_layout.initial_state, (len(clients), self.personal_state_size)).copy()
             rows[positions] = stored
         return rows, seen
 

@@ -97,7 +97,9 @@ class PersonalizationPhaseTrainers:
     """Creates and caches a trainer for each phase of a personalization method. Phases differ in length and batches."""
 
     def __init__(self, full_model_trainer: Trainer, work: LocalTrainingConfig, seed: int) -> None:
-        self._full_model_trainer, self._work, self._seed = full_model_trainer, work, seed
+        self._full_model_trainer = full_model_trainer
+        self._work = work
+        self._seed = seed
         self._trainers: dict[tuple[bool, int | None, int | None, str | None], Trainer] = {}
 
     def train(
@@ -128,7 +130,8 @@ class PersonalizationPhaseTrainers:
 
         The results are the same as if each group trained separately.
         """
-        kernel, parts = self._get_trainer_for_phase(phase).kernel, []
+        kernel = self._get_trainer_for_phase(phase).kernel
+        parts = []
         for lane, adjustments, rows in zip(lanes, lane_adjustments, list_row_slices_per_lane(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]
             combined = phase.merge_with_strategy_adjustments(adjustments, rows)

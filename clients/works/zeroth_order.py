@@ -48,7 +48,8 @@ class ZerothOrderWork:
         """
         import torch
 
-        slopes, losses = [], []
+        slopes = []
+        losses = []
         local = start.copy()
         gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
         with torch.no_grad():

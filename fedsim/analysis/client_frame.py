@@ -38,7 +38,8 @@ def load_clients_of_runs(runs: Sequence[str], store: str | None) -> pd.DataFrame
     frames = {}
     for folder in _find_folders(runs, store):
         record = _read_record(folder)
-        clients, started = _build_frame(folder, record), record.started
+        clients = _build_frame(folder, record)
+        started = record.started
         facts: dict[str, Any] = {
             "run": started.run,
             "run_name": started.name,
@@ -76,7 +77,8 @@ def _find_last_evaluation(record: RunRecord) -> int:
 
 
 def _build_frame(folder: Path, record: RunRecord) -> pd.DataFrame:
-    count, summary = record.started.num_clients, record.ended.summary if record.ended else {}
+    count = record.started.num_clients
+    summary = record.ended.summary if record.ended else {}
     columns: Columns = {"client": np.arange(count)}
     if len(sizes := set(summary.get("client_sizes", {}).values())) == 1:
         columns["examples"] = np.full(count, sizes.pop())

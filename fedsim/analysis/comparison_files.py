@@ -23,9 +23,15 @@ from fedsim.analysis.views.tuning import build_trials_table, chart_trials
 from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
 
-CSV_FILE, JSON_FILE, PNG_FILE, HTML_FILE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
-PDF_FILE, PICTURE_FILE = "comparison.pdf", "tuning.png"
-TEX_FILE, MARKDOWN_FILE, TABLE_CSV_FILE = "table.tex", "table.md", "table.csv"
+CSV_FILE = "comparison.csv"
+JSON_FILE = "comparison.json"
+PNG_FILE = "comparison.png"
+HTML_FILE = "comparison.html"
+PDF_FILE = "comparison.pdf"
+PICTURE_FILE = "tuning.png"
+TEX_FILE = "table.tex"
+MARKDOWN_FILE = "table.md"
+TABLE_CSV_FILE = "table.csv"
 REPORT_LIBRARIES = (
     "pandas",
     "scipy.stats",
@@ -55,10 +61,8 @@ def write_comparison_files(comparison: Comparison) -> None:
     if comparison.tuning is not None:
         tables[TUNING_FILE] = render_csv(comparison.tuning.frame)
     write_files(comparison.folder, tables)
-    title, panels = (
-        comparison.name,
-        name_methods(comparison.panels, comparison._results.methods),
-    )
+    title = comparison.name
+    panels = name_methods(comparison.panels, comparison._results.methods)
     sections = [*map(HtmlReportSection.from_table, [build_answer(comparison), *build_details(comparison)])]
     sections[0] = replace(sections[0], leads=True)
     sections += write_tuning_report(comparison.folder, {"": comparison})
@@ -71,7 +75,8 @@ def write_comparison_files(comparison: Comparison) -> None:
 
 def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> list[HtmlReportSection]:
     """Write the picture of the trials, and return the sections of a page that show them."""
-    searches, trials = {}, []
+    searches = {}
+    trials = []
     for setting, comparison in comparisons.items():
         if (tuning := comparison.tuning) is not None:
             for label in tuning.best_settings_by_method:

@@ -254,7 +254,8 @@ def resolve_database_location(store: str | Path) -> str | Path:
         folder = folder.parent
     if not os.path.isdir(folder):
         return folder
-    inside, beside = folder / "fedsim.db", folder.absolute().parent / "fedsim.db"
+    inside = folder / "fedsim.db"
+    beside = folder.absolute().parent / "fedsim.db"
     if inside.exists():
         return inside
     for run_folder in walk_runs(str(folder), 1):

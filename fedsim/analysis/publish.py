@@ -232,7 +232,8 @@ def open_figure(
 
 def render_figure(curves: MetricCurvesFigure, kind: FigureFormat, only: MetricSubplot | None = None) -> bytes:
     """Return a figure, or `only` one of its subplots, as a file. PDF and SVG figures are sized for a paper."""
-    config, panels = curves.config, curves.panels if only is None else [only]
+    config = curves.config
+    panels = curves.panels if only is None else [only]
     if kind == "png":
         return figures.render_panels_png(curves.title, panels)
     if kind != "html":

@@ -136,7 +136,8 @@ class Report:
                 for value in [reduce_curve(curve, results.runs.define(metric).over_rounds)]
             ]
             return [Table("Results", ("", "last or mean value"), tuple(only)), *build_client_tables(results)]
-        metrics, shown = [*dict(self.reported_metrics)], ("seeds", "difference", "pairs", "p", "p (Holm)")
+        metrics = [*dict(self.reported_metrics)]
+        shown = ("seeds", "difference", "pairs", "p", "p (Holm)")
         tables = [
             build_metric_table(results, name, results.compare(name), "last evaluation", shown) for name in metrics
         ]

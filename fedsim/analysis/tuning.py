@@ -220,7 +220,8 @@ class GridSearchResults:
         ]
         others = dict.fromkeys(label for label, _ in self.skip_reasons if label not in self.best_settings_by_method)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
-        end, seeds = build_final_values_caption(self.last, self.num_averaged), ", ".join(map(str, self.seeds))
+        end = build_final_values_caption(self.last, self.num_averaged)
+        seeds = ", ".join(map(str, self.seeds))
         direction = describe_if_higher_or_lower_is_better(self.metric)
         title = f"tuning: {self.selection_metric_text} ({end}{direction}; seeds {seeds})"
         title += "".join(f"; {label} by {get_display_name(metric)}" for label, metric in self.metrics.items())

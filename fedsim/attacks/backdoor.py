@@ -44,7 +44,8 @@ class Backdoor(Attack):
 
     def find_problems_with(self, data: ClientData) -> Iterator[tuple[str, str]]:
         """Require one label per example, and an input that holds the trigger."""
-        targets, sides = TargetSpec.from_data(data), data.input_shape[-2:]
+        targets = TargetSpec.from_data(data)
+        sides = data.input_shape[-2:]
         if targets.is_regression or targets.shape or getattr(data, "input_fields", None) is not None:
             yield "kind", "a backdoor needs one array as input and one class label per example; choose another attack"
         elif self.target >= data.num_classes:
@@ -56,7 +57,8 @@ class Backdoor(Attack):
         """Return the index of the trigger in a batch, and its normalized values."""
         index = (..., *[slice(-self.size, None)] * min(2, len(data.input_shape)))
         values: Block = np.full(data.input_shape, self.value, np.float32)
-        mean, std = getattr(data, "mean", None), getattr(data, "std", None)
+        mean = getattr(data, "mean", None)
+        std = getattr(data, "std", None)
         if mean is not None and std is not None:
             values = (values - mean) / std
         return index, values[index]  # type: ignore[index]
@@ -68,7 +70,8 @@ class Backdoor(Attack):
         index, values = self._build_trigger(setup.data)
         triggered = x[chosen]
         triggered[index] = x.new_tensor(values)
-        x, y = x.clone(), y.clone()
+        x = x.clone()
+        y = y.clone()
         x[chosen] = triggered
         y[chosen] = self.target
         return x, y
@@ -79,7 +82,8 @@ class Backdoor(Attack):
 
     def evaluate(self, server: ServerContext, data: ClientData) -> Mapping[str, float]:
         """Return the share of the triggered test examples of other classes that get the target class."""
-        test, hits = data.test, 0
+        test = data.test
+        hits = 0
         others = np.zeros(0, np.int64) if test is None else np.flatnonzero(np.asarray(test.y) != self.target)
         if test is None or not len(others):
             return {}

@@ -60,7 +60,8 @@ class RunAttack(BuiltInHook):
 
     def bind(self, context: TaskContext) -> ClientHooks | None:
         """Return the hook for a task's attackers, if it has any."""
-        setup, task = context.setup, context.task
+        setup = context.setup
+        task = context.task
         attackers = self.attack.choose_attackers(setup.data.num_clients, setup.seed)
         has_attackers = bool(attackers.mark(task.clients, context.arrival_round).any())
         poisons = has_attackers and self.attack.defines("poison_batch")

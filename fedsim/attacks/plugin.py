@@ -29,7 +29,8 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     defined = {name for name in (*ATTACK_METHODS, "evaluate") if getattr(cls, name) is not getattr(Attack, name)}
     if defined.isdisjoint(ATTACK_METHODS):
         raise build_invalid_plugin_error(extension_point, plugin_ref, f"defines none of {', '.join(ATTACK_METHODS)}")
-    label, where = str(plugin_ref.text), f"{plugin_ref.text}: {plugin_ref.location}"
+    label = str(plugin_ref.text)
+    where = f"{plugin_ref.text}: {plugin_ref.location}"
 
     def forge(self: Attack, row: Vector, attacker: Attacker) -> Vector:
         with running_user_code(label, attacker.setup.seed, attacker.round, attacker.client, 0):

@@ -15,7 +15,8 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.messages import BUFFERS
 from fedsim.flower_private import KEY_CLIPPING_NORM, KEY_NORM_BIT, compute_adaptive_clip_model_update
 
-ARRAYS, METRICS = "arrays", "metrics"
+ARRAYS = "arrays"
+METRICS = "metrics"
 ROUND = "server-round"
 PROXIMAL_MU = "proximal-mu"
 """The config key under which FedProx sends its mu to the clients."""

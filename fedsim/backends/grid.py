@@ -75,7 +75,9 @@ class FlowerGridWithFixedNodes(Grid):
         self.available_nodes: Sequence[int] | None = None
         self._run = Run.create_empty(run_id=self._run_id)
         # Flower can create a Message only inside a task, so the engine presents itself as one.
-        TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, self._run_id, 1
+        TaskIdentity.task_id = 1
+        TaskIdentity.run_id = self._run_id
+        TaskIdentity.node_id = 1
 
     @property
     def run(self) -> Run:
@@ -165,7 +167,8 @@ class NodeGrid(FlowerGridWithFixedNodes):
         replies: list[Message | Reply] = []
         for message_id in sent_ids:
             if message_id in contents:
-                request, content = self._sent.pop(message_id), contents[message_id]
+                request = self._sent.pop(message_id)
+                content = contents[message_id]
                 replies.append(content if isinstance(content, Reply) else Message(content, reply_to=request))
         return replies
 

@@ -27,6 +27,7 @@ class HeartbeatTimer:
 
     def record_heartbeat_check(self, *, heartbeat: bool) -> float:
         """Record whether a new heartbeat has arrived, and return the seconds since the last heartbeat."""
-        before, self._checked = self._checked, time.monotonic()
+        before = self._checked
+        self._checked = time.monotonic()
         self._silent_s = 0.0 if heartbeat else self._silent_s + min(self._checked - before, HEARTBEAT_S)
         return self._silent_s

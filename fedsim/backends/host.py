@@ -114,7 +114,8 @@ class Host:
         self._trainers_by_mu: dict[float, Trainer] = {}
         self.lane_batcher = MultiLaneTrainer()
         self.trainer = self._build_trainer(plan.work)
-        device, kernel = TrainingDevice(plan.device), self.trainer.kernel_choice.kernel
+        device = TrainingDevice(plan.device)
+        kernel = self.trainer.kernel_choice.kernel
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if kernel in ("custom", "quadratic") else device
         settings = plan.model, data, plan.client_weights, device, plan.task, plan.seed, plan.evaluation_batch
@@ -161,7 +162,8 @@ class Host:
         from fedsim.backends.flower.app_training import ClientAppTrainingSettings
         from fedsim.backends.step_limit import read_step_limit
 
-        layout, node = self.trainer.layout, self.nodes[client]
+        layout = self.trainer.layout
+        node = self.nodes[client]
         instruction = flower_strategy_messages.decode_train_instruction(content, layout)
         task = Task(
             instruction.round, instruction.params, np.array([client]), {}, instructions=read_step_limit(content)
@@ -233,7 +235,8 @@ class Host:
         from fedsim.backends.flower_records import decode_node_command, encode_node_command
 
         received = {node: publication for by_node in published for node, publication in by_node.items()}
-        replies, publications = [], {}
+        replies = []
+        publications = {}
         for node, content in calls:
             action, values, arrays = decode_node_command(content)
             result = self.nodes[node].run_command(action, values, arrays, received)

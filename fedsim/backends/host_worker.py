@@ -91,7 +91,8 @@ class Worker:
 
     def begin_requests(self, calls: Parcel, *published: Any) -> tuple[list[Offer], float]:
         """Begin a shared round, and return the pieces of the nodes' training."""
-        began, self._exchange = perf_counter(), None
+        began = perf_counter()
+        self._exchange = None
         self._exchange = LaneExchange(
             self.host,
             [(node, _decode(content)) for node, content in calls.read(self.reader)],

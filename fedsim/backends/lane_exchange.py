@@ -94,7 +94,8 @@ class LaneExchange:
         else:
             from fedsim.backends.flower_records import decode_node_command
 
-            started, trainings = None, node.list_trainings_of_command(*decode_node_command(content), self._published)
+            started = None
+            trainings = node.list_trainings_of_command(*decode_node_command(content), self._published)
         request = self._requests[position] = _Request(node, content, started, self._trained_by_node[node.index])
         lanes = [(training, clients) for training in trainings for clients in training.list_lanes()]
         for number, (training, clients) in enumerate(lanes):
@@ -117,7 +118,9 @@ class LaneExchange:
         # A callback belongs to the hook that made it, and knows the clients by their rows in the whole lane.
         if lane.order is None or lane.order.adjustments.on_step is not None:
             return None
-        node, order, personal = lane.request.node, lane.order.select_clients(rows), None
+        node = lane.request.node
+        order = lane.order.select_clients(rows)
+        personal = None
         if isinstance(node.trainer, PersonalTrainer):
             positions, states = node.trainer.memory.read(order.clients)
             personal = order.clients[positions], states
@@ -139,7 +142,8 @@ class LaneExchange:
                 self._complete(lane)
 
     def _complete(self, lane: _Lane) -> None:
-        request, results = lane.request, [result for result in lane.results if result is not None]
+        request = lane.request
+        results = [result for result in lane.results if result is not None]
         if lane.order is not None and len(results) == len(lane.parts):
             request.trained[lane.order.key] = join_lane_results(results)
         if request.started is not None and lane.training is request.started.delivery:
@@ -183,7 +187,9 @@ def train_piece(host: Host, order: PieceOrder | None) -> LaneResult | None:
 
 
 def _train(host: Host, order: PieceOrder) -> LaneResult:
-    trainer, clients, timeout_s = host.trainer, order.lane.clients, host.plan.work.timeout_s
+    trainer = host.trainer
+    clients = order.lane.clients
+    timeout_s = host.plan.work.timeout_s
     if order.personal is not None and isinstance(trainer, PersonalTrainer):
         memory = Memory(trainer.personal_state_size, device=host.device)
         memory.write(*order.personal)

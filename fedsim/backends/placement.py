@@ -140,7 +140,8 @@ def place_longest_first(
     """
 
     def predict_seconds(places: Sequence[int]) -> float:
-        loads, exports = dict.fromkeys(hosts, 0.0), dict.fromkeys(hosts, 0.0)
+        loads = dict.fromkeys(hosts, 0.0)
+        exports = dict.fromkeys(hosts, 0.0)
         for train, move, home, host in zip(train_s, move_s, homes, places, strict=True):
             loads[host] += train / speeds.get(host, 1.0) + move * (host != home)
             exports[home] += move * (host != home)
@@ -174,12 +175,14 @@ def split_into_waves(pieces: Sequence[Piece], update_bytes: int, hosts: int) -> 
     total = sum(piece.clients for piece in pieces)
     count = min(ceil(total * update_bytes / (hosts * WAVE_BYTES)), len(pieces) // (hosts * WAVE_PIECES))
     waves: list[list[Piece]] = [[]]
-    clients, last = 0, None
+    clients = 0
+    last = None
     for piece in sorted(pieces, key=lambda piece: (piece.request // at_once, piece.lane, piece.request)):
         if (piece.request, piece.lane) != last and clients * count >= total * len(waves):
             waves.append([])
         waves[-1].append(piece)
-        clients, last = clients + piece.clients, (piece.request, piece.lane)
+        clients = clients + piece.clients
+        last = (piece.request, piece.lane)
     return waves
 
 

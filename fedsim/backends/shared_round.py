@@ -37,7 +37,11 @@ class SharedRound:
         *,
         has_large_replies: bool,
     ) -> None:
-        self._pool, self._jobs, self._costs, self._classes, self._limit_s = pool, jobs, costs, classes, limit_s
+        self._pool = pool
+        self._jobs = jobs
+        self._costs = costs
+        self._classes = classes
+        self._limit_s = limit_s
         self._has_large_replies = has_large_replies
         self._doing = f"train in round {next(iter(jobs.values())).round}"
         by_node = sorted((call[0], host, k) for host, job in jobs.items() for k, call in enumerate(job.calls))
@@ -131,7 +135,8 @@ class SharedRound:
 
         def ask(host: int, *accepted: Any) -> None:
             count = 1 if self._has_large_replies else len(waiting[host])
-            positions, waiting[host] = waiting[host][:count], waiting[host][count:]
+            positions = waiting[host][:count]
+            waiting[host] = waiting[host][count:]
             sent[host] = positions, self._pool.call(host, "finish_requests", positions, *accepted)
 
         def receive(host: int) -> dict[tuple[int, int], Any]:

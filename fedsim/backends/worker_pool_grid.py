@@ -102,7 +102,8 @@ class WorkerPoolGrid(NodeGrid):
         ends = [0, *accumulate(host_class.hosts for host_class in self._classes)]
         self._hosts_by_class = [[*range(*pair)] for pair in pairwise(ends)]
         self._node_costs = costs
-        self._count_examples, self._size = count_examples, size
+        self._count_examples = count_examples
+        self._size = size
         self.costs = RoundCosts(example_s, 4 * size, self.call_s, SHARED_MEMORY_BYTES_PER_S)
         self.moved_clients = 0
         self.host_by_node = {node: host for host, nodes in enumerate(self.nodes_by_host) for node in nodes}
@@ -242,7 +243,8 @@ class WorkerPoolGrid(NodeGrid):
     def _receive(self, use: Callable[[Iterable[tuple[str, Any]]], T]) -> T:
         """Pass the keys and the replies of all requests to `use`, in node order. After a loss, it is called again."""
         self.nodes_run_by_host = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
-        shared, self._shared_round = self._shared_round, None
+        shared = self._shared_round
+        self._shared_round = None
         if shared is not None:
             try:
                 result = use(shared.iterate_replies())
@@ -262,7 +264,9 @@ class WorkerPoolGrid(NodeGrid):
 
     def _wait_for_jobs(self) -> list[tuple[str, Any]]:
         """Wait for a round in which each host trains its own nodes."""
-        answers, seconds, published = [], {}, []
+        answers = []
+        seconds = {}
+        published = []
         for host, job in sorted(self._jobs.items()):
             replies, seconds[host], references = self._wait_for_job_result(job)
             published += [(host, location) for location in references]
@@ -300,7 +304,8 @@ class WorkerPoolGrid(NodeGrid):
     def _recover_from_shared_round(self, first: int, first_error: LostError) -> None:
         """Replace the hosts that were lost in a shared round. Raise HostLostError if client state was lost too."""
         self.has_lost_state = self.stateful  # Until all hosts have answered.
-        round, lost = next(iter(self._jobs.values())).round, {first: first_error}
+        round = next(iter(self._jobs.values())).round
+        lost = {first: first_error}
         clients = sum(len(ids) for job in self._jobs.values() for _, ids in job.list_tasks_with_clients())
         # A host answers in order, so this also waits for the end of its earlier calls.
         calls = {host: self.hosts.call(host, "drop_requests") for host in self.list_hosts() if host != first}
@@ -401,8 +406,10 @@ class WorkerPoolGrid(NodeGrid):
     def replace_lost_hosts(self) -> None:
         """Wait for the worker processes to finish their pending work, and replace those that have died or frozen."""
         self.has_lost_state = self.stateful
-        self.published, self._shared_round = [], None
-        jobs, self._jobs = self._jobs, {}
+        self.published = []
+        self._shared_round = None
+        jobs = self._jobs
+        self._jobs = {}
         for host, job in sorted(jobs.items()):
             try:
                 # A host handles calls in order, so the next call would have to wait for this one anyway.

@@ -86,7 +86,8 @@ class _PlainTextHelpCommand(TyperCommand):
         return super().invoke(ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        arguments, options = [], []
+        arguments = []
+        options = []
         for parameter in self.get_params(ctx):
             record = parameter.get_help_record(ctx)
             if isinstance(parameter, TyperArgument):

@@ -23,7 +23,8 @@ class MethodAlias:
     """
 
     def __init__(self, name: str, value: Any) -> None:
-        self.name, self.value = name, value
+        self.name = name
+        self.value = value
 
     def __get__(self, instance: object, owner: type) -> Any:
         if self.name in getattr(instance, "__dict__", ()):

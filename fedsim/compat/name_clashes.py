@@ -267,7 +267,8 @@ def _is_helper(cls: type, old: str, new: str, members: Mapping[str, Any], expect
     expected : the definition in fedsim's base class.
     release : "old" or "new" if the other members of the class have only old or only current names.
     """
-    under_old, under_new = members.get(old), members[new]
+    under_old = members.get(old)
+    under_new = members[new]
     if get_function(under_new) is None or under_old is under_new:
         return False
     if under_old is None:
@@ -289,7 +290,8 @@ def _is_helper(cls: type, old: str, new: str, members: Mapping[str, Any], expect
 
 def has_own_use_for(cls: type, base: type, old: str, new: str) -> bool:
     """Return whether a user's class overrides a method under its current name and has a helper with the old name."""
-    helper, override = vars(cls).get(old), vars(cls).get(new)
+    helper = vars(cls).get(old)
+    override = vars(cls).get(new)
     is_separate = isfunction(helper) and isfunction(override) and helper is not override
     return is_separate and not hasattr(override, "old_name") and not is_built_in(cls, base)
 

@@ -46,7 +46,8 @@ class Log(Codec):
 
     def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Return the vector with each magnitude rounded to the nearest level of the logarithmic scale."""
-        quantized, nonzero = np.zeros_like(vector), vector != 0
+        quantized = np.zeros_like(vector)
+        nonzero = vector != 0
         quantized[nonzero] = np.sign(vector[nonzero]) * np.exp(
             self.compute_log_levels(vector[nonzero]) / 2.0 ** (self.bits - 5)
         )

@@ -39,7 +39,8 @@ class RandK(Codec):
 
         The kept entries are multiplied by length / k, so that the result is unbiased.
         """
-        size, num_kept = len(vector), count_entries_after_sparsifying(self.k, len(vector))
+        size = len(vector)
+        num_kept = count_entries_after_sparsifying(self.k, len(vector))
         if num_kept >= size:
             return vector
         indices = generator.choice(size, num_kept, replace=False, shuffle=False)  # the order does not matter

@@ -29,7 +29,8 @@ TOLERANCE = 1e-9
 def build_five_client_problem() -> QuadraticProblem:
     """Return a quadratic test problem with three parameters and five clients that differ in data and availability."""
     drawn = np.random.default_rng(11)
-    centers, curvature = drawn.normal(size=(5, 3)), drawn.uniform(0.5, 2.0, size=5)
+    centers = drawn.normal(size=(5, 3))
+    curvature = drawn.uniform(0.5, 2.0, size=5)
     return QuadraticProblem(centers, curvature, probabilities=np.array(PROBABILITIES))
 
 
@@ -42,7 +43,8 @@ def _simulate_states_and_participants(rule: Rule) -> list[tuple[SimulationState,
 @set_check_name("adds up")
 def check_sums_independent_of_node_split(rule: Rule) -> Verdict:
     """Check that each sum that a rule requests is the same however the clients are split over workers."""
-    worst, count = 0.0, 0
+    worst = 0.0
+    count = 0
     for current, clients in _simulate_states_and_participants(rule):
         sums: Mapping[str, Any] = rule.ask(current.rule_state, Cohort(current.round + 1, clients))
         names = {*current.memories, *(request.of for request in sums.values() if isinstance(request, SumRequest))}
@@ -89,7 +91,8 @@ def check_weights_independent_of_cohort(rule: Rule) -> Verdict:
             rest = np.flatnonzero(clients != left_out)
             requests, fewer = (rule.ask(current.rule_state, Cohort(round, some)) for some in (clients, clients[rest]))
             for name, request in requests.items():
-                full, less = _get_request_client_weights(request), _get_request_client_weights(fewer.get(name))
+                full = _get_request_client_weights(request)
+                less = _get_request_client_weights(fewer.get(name))
                 for part, values in full.items():
                     expected = values[rest] if len(values) == len(clients) and request.over == "cohort" else values
                     compared += 1
@@ -122,8 +125,10 @@ def check_update_is_linear(rule: Rule) -> Verdict:
         return build_not_applicable_verdict("linear", "the rule does not claim to be linear")
     if rule.get_correction() is not None:
         return build_not_applicable_verdict("linear", "checked only for a rule without a correction")
-    problem, worst = build_five_client_problem(), 0.0
-    weights, states = problem.population.weights, list(simulate(rule, problem, COHORTS))
+    problem = build_five_client_problem()
+    worst = 0.0
+    weights = problem.population.weights
+    states = list(simulate(rule, problem, COHORTS))
     for current, after, clients in zip(states, states[1:], COHORTS, strict=False):
         cohort = Cohort(after.round, np.array(clients, np.int64))
         used = compute_client_update_coefficients(rule, current.rule_state, cohort, weights)
@@ -144,7 +149,8 @@ def check_unbiased(rule: Rule) -> Verdict:
         return build_not_applicable_verdict("unbiased", "the rule does not claim to be unbiased")
     if not rule.linear:
         return build_not_applicable_verdict("unbiased", "checked only for linear rules")
-    population, drawn = build_five_client_problem().population, np.random.default_rng(5)
+    population = build_five_client_problem().population
+    drawn = np.random.default_rng(5)
     deltas, memories = drawn.normal(size=(2, 5, 3))
     state = rule.start(np.zeros(3, np.float32), population)
     running_mean = rule.get_stored_update_mean(state)

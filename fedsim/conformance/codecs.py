@@ -11,7 +11,9 @@ from fedsim.conformance.simulator import Verdict, build_not_applicable_verdict, 
 from fedsim.core import rng
 from fedsim.core.codec import Codec, Row
 
-DRAWS, SIZE, DEVIATIONS = 4000, 12, 5.0
+DRAWS = 4000
+SIZE = 12
+DEVIATIONS = 5.0
 
 
 def _build_test_vectors(size: int = SIZE) -> list[Row]:
@@ -110,7 +112,8 @@ def check_error_bound(codec: Codec) -> Verdict:
     The error is the mean over 4,000 draws. The bound is the codec's variance bound, or 1 minus its contraction factor,
     whichever is smaller.
     """
-    omega, delta = codec.get_variance_bound(SIZE), codec.get_contraction_factor(SIZE)
+    omega = codec.get_variance_bound(SIZE)
+    delta = codec.get_contraction_factor(SIZE)
     bounds = [bound for bound in (omega, None if delta is None else 1.0 - delta) if bound is not None]
     if not bounds:
         return build_not_applicable_verdict("has_its_variance", "the codec states no error bound")

@@ -20,7 +20,8 @@ from fedsim.conformance.simulator import (
 from fedsim.core import Rule
 from fedsim.core.client_hooks import TrainedClients
 
-ROUNDS, TOLERANCE = 1500, 1e-9
+ROUNDS = 1500
+TOLERANCE = 1e-9
 NO_CORRECTION = "the strategy has no drift correction"
 
 
@@ -46,7 +47,9 @@ def check_reaches_optimum(rule: Rule, problem: QuadraticProblem | None = None) -
     >>> check_reaches_optimum(FedAvg()).holds
     False
     """
-    problem, observed, holds = problem or QuadraticProblem(), [], True
+    problem = problem or QuadraticProblem()
+    observed = []
+    holds = True
     schedules = {
         "Bernoulli 0.5": draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7),
         "one random client": draw_single_client_cohorts(ROUNDS, 2, 7),
@@ -121,7 +124,9 @@ def check_absent_client_state_unchanged(rule: Rule) -> Verdict:
 @set_check_name("rows")
 def check_client_batching_invariance(rule: Rule) -> Verdict:
     """Check that a drift correction treats a client the same way alone and in a batch with other clients."""
-    problem, correction, clients = QuadraticProblem(), rule.get_correction(), np.arange(2)
+    problem = QuadraticProblem()
+    correction = rule.get_correction()
+    clients = np.arange(2)
     if correction is None or correction.has_no_hooks:
         return build_not_applicable_verdict(
             "rows", NO_CORRECTION if correction is None else "the correction has no client-side hooks"
@@ -131,7 +136,8 @@ def check_client_batching_invariance(rule: Rule) -> Verdict:
     delta = np.array([[0.25], [-1.5]])
     steps = np.full(2, problem.steps)
     stored_together = correction.after_training(lane, TrainedClients(delta, steps, steps * lane.lr))
-    together, error = correction.before_training(lane), 0.0
+    together = correction.before_training(lane)
+    error = 0.0
     for client in range(2):
         row = slice(client, client + 1)
         alone = replace(
@@ -174,9 +180,12 @@ def check_running_means(rule: Rule) -> Verdict:
     >>> check_running_means(ScaffoldFedAvg()).holds
     True
     """
-    correction, problem, worst = rule.get_correction(), QuadraticProblem(), 0.0
+    correction = rule.get_correction()
+    problem = QuadraticProblem()
+    worst = 0.0
     cohorts = [*draw_bernoulli_cohorts(60, 2, 0.5, 3), *draw_single_client_cohorts(60, 2, 3)]
-    weights, reported = problem.population.weights, False
+    weights = problem.population.weights
+    reported = False
     for state in simulate(rule, problem, cohorts):
         means = {} if correction is None else correction.get_stored_vector_means(state.correction_state)
         for name, mean in means.items():
@@ -206,7 +215,9 @@ def check_first_round_uncorrected(rule: Rule) -> Verdict:
     >>> check_first_round_uncorrected(ScaffoldFedAvg()).holds
     True
     """
-    problem, correction, clients = QuadraticProblem(), rule.get_correction(), np.arange(2)
+    problem = QuadraticProblem()
+    correction = rule.get_correction()
+    clients = np.arange(2)
     if correction is None:
         return build_not_applicable_verdict("first round", NO_CORRECTION)
     _, lane = build_hook_inputs(rule, problem, next(iter(simulate(rule, problem, []))), clients)

@@ -19,7 +19,9 @@ from fedsim.flower_private import TaskIdentity
 from fedsim.plugins.randomness import restoring_global_generators, seed_global_random_generators
 
 StrategyFactory = Callable[[], Strategy]
-CLIENTS, ROUNDS, TOLERANCE = 8, 4, 1e-5
+CLIENTS = 8
+ROUNDS = 4
+TOLERANCE = 1e-5
 CENTERS = np.random.default_rng(2).normal(size=(CLIENTS, 5)).astype(np.float32)
 SHAPES = {"a": (3,), "b": (2, 1)}
 
@@ -56,7 +58,8 @@ class _FakeFlowerGrid(Grid):
 @contextmanager
 def silenced_flower_log() -> Iterator[None]:
     """Silence Flower's log, except for errors."""
-    logger, before = logging.getLogger("flwr"), logging.getLogger("flwr").level
+    logger = logging.getLogger("flwr")
+    before = logging.getLogger("flwr").level
     logger.setLevel(logging.ERROR)
     try:
         yield
@@ -71,7 +74,9 @@ def _isolate_flower_and_rng_globals() -> Iterator[None]:
     Afterward, these variables and the global random generators are restored.
     """
     with flower_private.restoring_task_identity(), silenced_flower_log(), restoring_global_generators():
-        TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, 1, 1
+        TaskIdentity.task_id = 1
+        TaskIdentity.run_id = 1
+        TaskIdentity.node_id = 1
         yield
 
 
@@ -110,7 +115,9 @@ def _run_flower_strategy_rounds(
     `empty` is the number of a round in which no client replies.
     """
     with _isolate_flower_and_rng_globals():
-        strategy, params, records = create_strategy(), np.zeros(5), []
+        strategy = create_strategy()
+        params = np.zeros(5)
+        records = []
         for round in range(1, ROUNDS + 1):
             seed_global_random_generators(round)
             messages = list(
@@ -133,10 +140,8 @@ def _get_final_model(records: list[Any]) -> Vector:
 @set_check_name("repeatable")
 def check_repeatable(create_strategy: StrategyFactory) -> Verdict:
     """Check that two instances of a Flower strategy give identical results for the same replies and seeds."""
-    one, other = (
-        _get_final_model(_run_flower_strategy_rounds(create_strategy)),
-        _get_final_model(_run_flower_strategy_rounds(create_strategy)),
-    )
+    one = _get_final_model(_run_flower_strategy_rounds(create_strategy))
+    other = _get_final_model(_run_flower_strategy_rounds(create_strategy))
     same = one.tobytes() == other.tobytes()
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
@@ -161,10 +166,8 @@ def check_aggregated_array_shapes(create_strategy: StrategyFactory) -> Verdict:
 @set_check_name("order")
 def check_reply_order_invariance(create_strategy: StrategyFactory) -> Verdict:
     """Check that the order of the clients' replies changes a Flower strategy's result only by rounding."""
-    one, other = (
-        _get_final_model(_run_flower_strategy_rounds(create_strategy)),
-        _get_final_model(_run_flower_strategy_rounds(create_strategy, order=lambda replies: replies[::-1])),
-    )
+    one = _get_final_model(_run_flower_strategy_rounds(create_strategy))
+    other = _get_final_model(_run_flower_strategy_rounds(create_strategy, order=lambda replies: replies[::-1]))
     difference = float(np.abs(one - other).max())
     return Verdict("order", difference < TOLERANCE, f"with the replies reversed, the model differs by {difference:.1e}")
 
@@ -173,7 +176,8 @@ def check_reply_order_invariance(create_strategy: StrategyFactory) -> Verdict:
 def check_inputs_not_mutated(create_strategy: StrategyFactory) -> Verdict:
     """Check that a Flower strategy modifies neither the model nor the replies that it receives."""
     with _isolate_flower_and_rng_globals():
-        strategy, model = create_strategy(), _build_array_record(np.zeros(5))
+        strategy = create_strategy()
+        model = _build_array_record(np.zeros(5))
         replies = _build_client_replies(
             strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _FakeFlowerGrid())
         )

@@ -53,7 +53,8 @@ def _convert_results_to_bytes(results: Mapping[int, TrainingResult]) -> dict[int
 def _compare_training_results(
     name: str, one: Mapping[int, TrainingResult], other: Mapping[int, TrainingResult], comparison: str
 ) -> Verdict:
-    left, right = _convert_results_to_bytes(one), _convert_results_to_bytes(other)
+    left = _convert_results_to_bytes(one)
+    right = _convert_results_to_bytes(other)
     differ = [client for client in left if left[client] != right[client]]
     return Verdict(name, not differ, f"{comparison}: {len(differ)} of {len(left)} clients differ")
 
@@ -68,7 +69,8 @@ def check_repeatable(fixture: LocalTrainingCheckSetup) -> Verdict:
 @set_check_name("generators")
 def check_global_generators_unused(fixture: LocalTrainingCheckSetup) -> Verdict:
     """Check that custom local training neither depends on the global random generators nor changes them."""
-    runs, changed = [], False
+    runs = []
+    changed = False
     with restoring_global_generators():
         for seed in (0, 1):
             seed_global_random_generators(seed)

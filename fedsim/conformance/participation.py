@@ -12,7 +12,9 @@ from fedsim.plugins.randomness import restoring_global_generators, seed_global_r
 
 ProcessFactory = Callable[[EnvironmentInfo], ParticipationProcess]
 """A function that builds a participation process."""
-CLIENTS, ROUNDS, SEEDS = 24, 40, 400
+CLIENTS = 24
+ROUNDS = 40
+SEEDS = 400
 MAX_Z_SCORE, MAX_FREQUENCY_ERROR = 5.0, 0.02
 """The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
 
@@ -46,7 +48,8 @@ def check_repeatable(build: ProcessFactory) -> Verdict:
 @set_check_name("order")
 def check_round_order_invariance(build: ProcessFactory) -> Verdict:
     """Check that the participants of a round do not depend on which rounds were requested before it."""
-    expected, backwards = _draw_cohorts(build(_build_test_environment_info())), build(_build_test_environment_info())
+    expected = _draw_cohorts(build(_build_test_environment_info()))
+    backwards = build(_build_test_environment_info())
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
     differ |= {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != expected[r - 1]}
     differ |= {r for r in (1, 7, ROUNDS) if build(_build_test_environment_info()).cohort(r).tolist() != expected[r - 1]}

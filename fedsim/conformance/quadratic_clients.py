@@ -70,11 +70,13 @@ class QuadraticClients:
 
     def train(self, params: Vector, clients: Ids, adjustments: TrainingAdjustments) -> QuadraticLane:
         """Train the clients from `params`."""
-        shape, lr = (len(clients), len(params)), self.lr * adjustments.lr_factor
+        shape = (len(clients), len(params))
+        lr = self.lr * adjustments.lr_factor
         start = np.broadcast_to(params if adjustments.start is None else adjustments.start, shape)
         shift = 0.0 if adjustments.shift is None else adjustments.shift
         trains = np.full(shape, not adjustments.frozen) & (True if adjustments.mask is None else adjustments.mask)
-        local, losses = np.array(start), np.zeros(len(clients))
+        local = np.array(start)
+        losses = np.zeros(len(clients))
         for _ in range(self.steps):
             gradient = self.compute_full_gradients(local, clients)
             losses += 0.5 * (gradient * (local - self.centers[clients])).sum(axis=1) / self.steps

@@ -47,7 +47,8 @@ def check_repeatable(rule: Rule) -> Verdict:
 @set_check_name("pure")
 def check_inputs_not_mutated(rule: Rule) -> Verdict:
     """Check that an aggregation rule's methods modify neither their arguments nor the rule itself."""
-    current, options = next(simulate(rule, QuadraticProblem(), [])), repr(rule)
+    current = next(simulate(rule, QuadraticProblem(), []))
+    options = repr(rule)
     for clients in COHORTS:
         before = _convert_state_to_bytes(current)
         *_, after = simulate(rule, QuadraticProblem(), [clients], current)
@@ -113,7 +114,8 @@ def check_resumable(rule: Rule) -> Verdict:
     True
     """
     uninterrupted = list(simulate(rule, QuadraticProblem(), COHORTS))
-    halfway, first = uninterrupted[4], uninterrupted[0]
+    halfway = uninterrupted[4]
+    first = uninterrupted[0]
     try:
         saved = {
             name: array.copy() for name, array in pack_state((halfway.rule_state, halfway.correction_state)).items()

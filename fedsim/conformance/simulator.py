@@ -193,10 +193,13 @@ def simulate(
     >>> [moment.round for moment in simulate(FedAvg(), QuadraticProblem(), [[0], [0, 1]])]
     [0, 1, 2]
     """
-    hooks, current = _declare_hooks(rule, problem), initial_state
+    hooks = _declare_hooks(rule, problem)
+    current = initial_state
     if current is None:
-        correction, population = rule.get_correction(), replace(problem.population, layout=hooks.setup.layout)
-        params, count = np.full(problem.centers.shape[1], problem.start), population.num_clients
+        correction = rule.get_correction()
+        population = replace(problem.population, layout=hooks.setup.layout)
+        params = np.full(problem.centers.shape[1], problem.start)
+        count = population.num_clients
         start: Any = params.astype(np.float32)
         stored = {name: np.zeros(problem.centers.shape) for name in (DELTA, *hooks.stored_vectors)}
         stored |= {name: np.stack([initial] * count) for name, initial in hooks.state.items()}
@@ -218,7 +221,8 @@ def _declare_hooks(rule: Rule, problem: QuadraticProblem) -> HookList:
 
 
 def _build_instructions(rule: Rule, current: SimulationState, cohort: Cohort) -> ClientInstructions:
-    order, correction = rule.build_instructions(current.rule_state, cohort), rule.get_correction()
+    order = rule.build_instructions(current.rule_state, cohort)
+    correction = rule.get_correction()
     return order if correction is None else order.merge(correction.build_instructions(current.correction_state, cohort))
 
 
@@ -237,7 +241,8 @@ def build_hook_inputs(
 
 
 def _simulate_round(rule: Rule, hooks: HookList, current: SimulationState, clients: Ids) -> SimulationState:
-    cohort, correction = Cohort(current.round + 1, clients), rule.get_correction()
+    cohort = Cohort(current.round + 1, clients)
+    correction = rule.get_correction()
     asked = dict(rule.ask(current.rule_state, cohort))
     corrected = {} if correction is None else correction.ask(current.correction_state, cohort)
     requests = asked | {CORRECTION_PREFIX + name: request for name, request in corrected.items()}
@@ -263,7 +268,8 @@ def _run_node(
     requests: Mapping[str, SumRequest],
 ) -> Sums:
     """Train a round's clients as one node, and return the sums."""
-    trainer, size = cast(QuadraticClients, hooks.setup.data), hooks.setup.layout.size
+    trainer = cast(QuadraticClients, hooks.setup.data)
+    size = hooks.setup.layout.size
     everyone = np.arange(trainer.num_clients)
     # All clients start from one model, so their lag is zero.
     sent = {name: request.to_float64() for name, request in requests.items() if request.of != MODEL_LAG}

@@ -162,7 +162,8 @@ class _PerClientResultRequest(_AggregationRequest):
     @staticmethod
     def _append_client_results(total: Total, clients: _Ids, rows: _Rows) -> Total:
         block = np.empty((len(clients), 1 + rows.shape[1]))
-        block[:, 0], block[:, 1:] = clients, rows
+        block[:, 0] = clients
+        block[:, 1:] = rows
         return [*(total or ()), block]
 
 
@@ -254,7 +255,8 @@ class LinearSum(_AggregationRequest):
             return False
         if (coarse or self.of != DELTA) and self.stored != other.stored:  # float32 stores an update exactly.
             return False
-        mine, theirs = self.coefficients, other.coefficients
+        mine = self.coefficients
+        theirs = other.coefficients
         return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
 
     def get_uniform_client_weight(self, *, coarse: bool) -> float | None:
@@ -656,7 +658,8 @@ class SquaredNorms(_AggregationRequest):
     def add_client_batch(self, total: Vector | None, terms: ClientBatchVectors) -> Vector:
         """Expand the square into inner products, which need no float64 copy of the vectors."""
         multiply = terms.multiply_rows or compute_inner_products
-        places, deltas = terms.positions["cohort"], terms.vectors[DELTA]
+        places = terms.positions["cohort"]
+        deltas = terms.vectors[DELTA]
         fresh = self.fresh[places]
         squares = fresh * fresh * (multiply(deltas, deltas) if terms.squares is None else terms.squares)
         if self.stale is not None and DELTA in terms.memories:

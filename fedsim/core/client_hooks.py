@@ -408,7 +408,8 @@ class TrainingAdjustments:
             return other
         merged = {}
         for name in _ADJUSTMENT_FIELDS:
-            mine, theirs = getattr(self, name), getattr(other, name)
+            mine = getattr(self, name)
+            theirs = getattr(other, name)
             if mine is None or theirs is None:
                 merged[name] = theirs if mine is None else mine
             elif name in _MERGED_BY:

@@ -15,7 +15,8 @@ from fedsim.core.personalization import override_epochs_or_steps
 def split_by_length(work: LocalTrainingConfig, clients: Ids) -> Iterator[tuple[LocalTrainingConfig, Ids]]:
     """Yield the settings of each group among `clients`, and the positions of its clients."""
     assert work.group_lengths is not None
-    labels, common = work.group_lengths.labels[clients], replace(work, group_lengths=None)
+    labels = work.group_lengths.labels[clients]
+    common = replace(work, group_lengths=None)
     for group, length in enumerate(work.group_lengths.lengths):
         if len(rows := np.flatnonzero(labels == group)):
             yield override_epochs_or_steps(common, *length), rows

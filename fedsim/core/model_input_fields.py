@@ -54,7 +54,8 @@ class InputFields:
 
         If a model takes a dict of arrays, fedsim concatenates the arrays of each example into one flat vector.
         """
-        slices, start = {}, 0
+        slices = {}
+        start = 0
         for field in self.fields:
             slices[field.name] = slice(start, start + prod(field.shape))
             start += prod(field.shape)

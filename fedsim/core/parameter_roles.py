@@ -114,7 +114,8 @@ class ParameterRoles:
     @cached_property
     def _ranges_by_role(self) -> dict[Role, list[_SameRoleParameterRange]]:
         by_role: dict[Role, list[_SameRoleParameterRange]] = {"shared": [], "private": [], "frozen": []}
-        layout, first = self.full_layout, 0
+        layout = self.full_layout
+        first = 0
         for name, size in zip(layout.names + layout.buffers.names, layout.sizes + layout.buffers.sizes, strict=True):
             ranges = by_role[self.get_role(name)]
             end = ranges[-1].part.stop if ranges else 0
@@ -128,7 +129,8 @@ class ParameterRoles:
         return by_role
 
     def _build_tensor_layout_for_role(self, role: Role) -> Layout:
-        layout, buffers = self.full_layout, self.full_layout.buffers
+        layout = self.full_layout
+        buffers = self.full_layout.buffers
         buffer_indices = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
         indices = self._indices_by_role[role]
         return Layout(

@@ -120,7 +120,8 @@ def draw_random_bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     if isinstance(key, np.ndarray):
         state, high = key
     else:
-        state, high = np.array(key & 0xFFFFFFFFFFFFFFFF, np.uint64, ndmin=len(shape)), np.uint64(key >> 64)
+        state = np.array(key & 0xFFFFFFFFFFFFFFFF, np.uint64, ndmin=len(shape))
+        high = np.uint64(key >> 64)
     # The hash relies on uint64 overflow, about which NumPy warns if a coordinate is a scalar.
     with np.errstate(over="ignore"):
         for coordinate in arrays:

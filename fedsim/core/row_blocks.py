@@ -79,7 +79,8 @@ class RowMatrix(ABC):
 
     def iterate_blocks(self) -> Iterator[tuple[slice, Block]]:
         """Yield each range of columns with its read-only block (n, width)."""
-        size, width = self.shape[1], self.block_width
+        size = self.shape[1]
+        width = self.block_width
         for start in range(0, size, width):
             stop = min(size, start + width)
             block = self.read_columns(start, stop).view()

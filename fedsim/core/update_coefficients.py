@@ -94,7 +94,8 @@ def _compute_request_coefficients(request: SumRequest, cohort: Cohort, width: in
     if request.of == MODEL_LAG:
         return np.zeros(width)  # Old model versions are neither deltas nor stored updates.
     assert request.of == DELTA, "a rule that requests sums of other arrays than deltas must set linear = False"
-    coefficients, num_participants = np.zeros(width), len(cohort)
+    coefficients = np.zeros(width)
+    num_participants = len(cohort)
     if request.over == "cohort" and request.stale is None:
         coefficients[:num_participants] = request.fresh
         return coefficients

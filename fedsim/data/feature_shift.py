@@ -87,7 +87,8 @@ class FeatureShift:
     def renumber(self, rows: Ints, test_rows: Ints) -> FeatureShift:
         """Return the shift of a reader that holds the examples at `rows`, and the test examples at `test_rows`."""
         count = max(rows.max(), test_rows.max(initial=0)) + 1
-        turns, noise_sd = None, None
+        turns = None
+        noise_sd = None
         if self.turns is not None:
             turns = np.zeros(count, np.int64)
             turns[rows] = self.turns

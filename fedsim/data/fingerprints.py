@@ -57,7 +57,8 @@ def hash_rows(x: npt.NDArray[Any]) -> Hashes:
     width = prod(x.shape[1:])
     is_packed = x.dtype == np.uint8 and width >= _MIN_PACKED_BYTES and width % 4 == 0
     weights = rng.draw_random_bits(_KEY, np.arange(width // 4 if is_packed else width)) | np.uint64(1)
-    hashes, step = np.empty(len(x), np.uint64), 1 + _BLOCK_VALUES // max(1, width)
+    hashes = np.empty(len(x), np.uint64)
+    step = 1 + _BLOCK_VALUES // max(1, width)
     for first in range(0, len(x), step):
         block = np.ascontiguousarray(x[first : first + step], np.uint8 if is_packed else np.float32)
         words = block.reshape(len(block), width).view(np.uint32)

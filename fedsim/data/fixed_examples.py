@@ -29,7 +29,8 @@ def read_fixed_examples(data: ClientData, client: int, positions: Ints) -> Examp
         examples = Examples(replace(data.features, reader=reader)[index], data.y[index])
         is_random = reader.has_drawn
     else:
-        examples, is_random = data.rows(*request), False
+        examples = data.rows(*request)
+        is_random = False
     return None if is_random else Examples(examples.x[0], examples.y[0])
 
 

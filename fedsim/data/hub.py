@@ -149,7 +149,8 @@ def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> A
 
 def _load_columns(table: Any, columns: dict[str, str]) -> dict[str, Array]:
     """Load columns of a Hugging Face dataset as NumPy arrays. `columns` maps each array's name to its column."""
-    arrays, table = {}, table.with_format("numpy")
+    arrays = {}
+    table = table.with_format("numpy")
     warn_if_decoded_dataset_is_large(table.select_columns(list(dict.fromkeys(columns.values()))))
     for key, column in columns.items():
         arrays[key] = np.asarray(table[column][:])

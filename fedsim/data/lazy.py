@@ -172,7 +172,8 @@ class LazyData(Partitioned):
         -------
         The features and targets, with shape (clients, steps * batch, ...).
         """
-        features, (count, steps, width) = self.features, positions.shape
+        features = self.features
+        count, steps, width = positions.shape
         index = self.find_example_indices(clients, positions.reshape(count, -1))
         step_numbers = np.arange(first, first + steps)[:, None]
         keys = rng.draw_random_bits(
@@ -249,7 +250,8 @@ def attach_lazy_example_reader(
     x = LazyArray(reader, rows, first.shape, shape, dtype, seed, move_channels, divisor)
     if normalise is not None:
         x = _normalize_channels(x, normalise, numbered.order, axis=int(series == "series"))
-    y, y_test = numbered.y, numbered.test.y
+    y = numbered.y
+    y_test = numbered.test.y
     if numbered.shift is not None:
         y, y_test = numbered.shift.rotate_targets(y, y_test, shape)
         x = replace(x, shift=numbered.shift.renumber(rows, test_rows))
@@ -261,7 +263,8 @@ def attach_lazy_example_reader(
 def attach_lazy_masks(data: LazyData, reader: ExampleReader, codes: Ints, classes: Ints) -> LazyData:
     """Replace the placeholders for the targets with masks. `reader` has the images' rows, and returns `codes`."""
     assert data.test is not None
-    x, x_test = data.features, cast("LazyArray", data.test.x)
+    x = data.features
+    x_test = cast("LazyArray", data.test.x)
     turns = None if x.shift is None else x.shift.turns
     y: Any = LazyMasks(reader, x.rows, (x.shape[-2], x.shape[-1]), codes, classes, turns)
     test = Examples(data.test.x, replace(y, rows=x_test.rows))
@@ -290,7 +293,8 @@ def _estimate_channel_mean_and_std(x: LazyArray, training: Ints, axis: int) -> t
     """Return the mean and the standard deviation of each channel over a seeded sample of the training examples."""
     sample = rng.create_generator(x.seed, "lazy.statistics").permutation(training)[:MAX_NORMALIZATION_EXAMPLES]
     means, variances = (np.array(column) for column in zip(*_iterate_channel_statistics(x, sample, axis), strict=True))
-    mean, std = means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))
+    mean = means.mean(axis=0)
+    std = np.sqrt(variances.mean(axis=0) + means.var(axis=0))
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)  # A constant channel is not scaled.
 
 

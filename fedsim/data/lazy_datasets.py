@@ -280,5 +280,6 @@ def _are_targets_equal(actual: Array, expected: Array) -> bool:
     if actual.size != expected.size:
         return False
     if "f" in (actual.dtype.kind, expected.dtype.kind):  # Numbers are trained on as float32.
-        actual, expected = actual.astype(np.float32), expected.astype(np.float32)
+        actual = actual.astype(np.float32)
+        expected = expected.astype(np.float32)
     return bool(actual.ravel().tolist() == expected.ravel().tolist())

@@ -158,7 +158,8 @@ class Partitioned:
 
         `positions` and the result have the shape (clients, batch).
         """
-        starts, ends = self.offsets[clients], self.offsets[clients + 1]
+        starts = self.offsets[clients]
+        ends = self.offsets[clients + 1]
         index: Ints = self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
         return index
 
@@ -277,13 +278,15 @@ def partition_examples(
     """
     if kept is None or not get_behaviors().splits_saved_examples:
         kept = np.ones(len(y), bool)
-    fixed, roles = find_indices(partition), None
+    fixed = find_indices(partition)
+    roles = None
     if fixed is not None and domains is None:
         if test is not None and kept_test is None:
             kept_test = np.ones(len(test[1]), bool)
         roles = fixed.assign_roles(kept, kept_test, clients)
         if roles.test is not None:
-            train, test = np.flatnonzero(roles.listed), (x[roles.test], y[roles.test])
+            train = np.flatnonzero(roles.listed)
+            test = (x[roles.test], y[roles.test])
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
     pool = Pool(labels, classes) if domains is None else Pool(labels, classes, domains.rows[rows], domains.names)
@@ -308,7 +311,8 @@ def partition_examples(
         test = test[0], y_test
     used = owners != NO_CLIENT
     if not used.all():
-        train, owners = rows[used], owners[used]
+        train = rows[used]
+        owners = owners[used]
     data = build_partitioned_dataset(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
     names = None if fixed is None else fixed.list_client_names()
     data = replace(data, clean_y=clean_y, shift=shift, domains=domains, names_of_clients=names)
@@ -324,7 +328,9 @@ def _replace_rows(array: npt.NDArray[Any], rows: Ints, values: npt.NDArray[Any])
 
 
 def _build_shift(division: Division, rows: Ints, num_rows: int, num_test: int, seed: int) -> FeatureShift | None:
-    turns, test_turns, noise_sd = None, None, None
+    turns = None
+    test_turns = None
+    noise_sd = None
     if division.turns is not None:
         turns = _replace_rows(np.zeros(num_rows, np.int64), rows, division.turns)
         test_turns = np.resize(division.test_turns, num_test)
@@ -352,9 +358,11 @@ def find_clients_by_id(ids: npt.ArrayLike, client_ids: npt.ArrayLike) -> Ints:
     >>> find_clients_by_id(["b", "z", "a"], ["a", "b"]).tolist()
     [1, -1, 0]
     """
-    wanted, known = np.asarray(ids), np.asarray(client_ids)
+    wanted = np.asarray(ids)
+    known = np.asarray(client_ids)
     if wanted.dtype.kind in "US" or known.dtype.kind in "US":
-        wanted, known = wanted.astype(str), known.astype(str)
+        wanted = wanted.astype(str)
+        known = known.astype(str)
     positions = {client_id: position for position, client_id in enumerate(known.tolist())}
     return np.array([positions.get(client_id, NO_CLIENT) for client_id in wanted.tolist()], np.int64)
 

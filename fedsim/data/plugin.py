@@ -220,7 +220,8 @@ def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any
     test_mask = arrays.pop("test", None)
     if test_mask is None:
         return None
-    x, y = arrays.get("x"), arrays.get("y")
+    x = arrays.get("x")
+    y = arrays.get("y")
     rows = (0 if y is None or not y.ndim else len(y),)
     if test_mask.dtype != bool or test_mask.shape != rows:
         text = f"`test` must be a boolean mask of the clients' local test rows, with shape {rows}"
@@ -275,10 +276,8 @@ def _partition_examples(
     config: CustomData, source: str, examples: DatasetArrays, seed: int, *, is_series: bool = False
 ) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
-    arrays, partition = (
-        dict(examples.arrays) if examples.is_regression else drop_masked_labels(examples.arrays),
-        config.partition,
-    )
+    arrays = dict(examples.arrays) if examples.is_regression else drop_masked_labels(examples.arrays)
+    partition = config.partition
     by_domain = find_domains(partition)
     if by_domain is not None:
         # A column of domains is read as one of client IDs.
@@ -365,7 +364,8 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {allowed}"
             raise build_invalid_plugin_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
-        options, argument_names = (), frozenset()
+        options = ()
+        argument_names = frozenset()
     else:
         raise build_invalid_plugin_error(extension_point, plugin_ref)
 

@@ -32,7 +32,8 @@ def share_test_set(data: ClientData) -> Partitioned:
             f"evaluate.shared_test: {loaded.num_clients:,} clients with {count:,} test examples each are too many; "
             "set evaluate.clients in the scenario, so that each client uses its own data"
         )
-    order, offsets = np.tile(np.arange(count), loaded.num_clients), count * np.arange(loaded.num_clients + 1)
+    order = np.tile(np.arange(count), loaded.num_clients)
+    offsets = count * np.arange(loaded.num_clients + 1)
     return replace(loaded, own=None, test_index=(order, offsets))
 
 

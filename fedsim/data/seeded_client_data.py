@@ -38,7 +38,8 @@ class SeededClientData:
     """
 
     def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
-        self._data, self._key = data, rng.derive_rng_key(seed, f"rows.{part}")
+        self._data = data
+        self._key = rng.derive_rng_key(seed, f"rows.{part}")
         # These may be properties that draw random numbers, so they are read once, while the data are loaded.
         test = getattr(data, "test", None)
         self.test = None if test is None else _as_examples(test, "test")
@@ -63,7 +64,8 @@ class SeededClientData:
         for (row, column), position in np.ndenumerate(positions):
             with seeding_global_generators(self._key, 1, int(clients[row]), int(position)):
                 example = self._read_examples_from_user_data(clients[row : row + 1], np.array([[position]]))
-            x[row, column], y[row, column] = example.x[0, 0], example.y[0, 0]
+            x[row, column] = example.x[0, 0]
+            y[row, column] = example.y[0, 0]
         return Examples(x, y)
 
     def batches(self, clients: Integers, positions: Integers, sizes: Integers, round: int, first: int) -> Examples:
@@ -83,13 +85,16 @@ class SeededClientData:
         examples, used_randomness = self.read_and_detect_randomness(clients, positions.reshape(len(clients), -1))
         if not used_randomness:
             return examples
-        (x, y), width = _copy_examples(examples), positions.shape[2]
+        x, y = _copy_examples(examples)
+        width = positions.shape[2]
         for row, step in np.argwhere(sizes).tolist():
             size = sizes[row, step]
             with seeding_global_generators(self._key, 2, round, int(clients[row]), first + step):
                 batch = self._read_examples_from_user_data(clients[row : row + 1], positions[row, step, :size][None])
-            padded, columns = np.minimum(np.arange(width), size - 1), slice(step * width, (step + 1) * width)
-            x[row, columns], y[row, columns] = batch.x[0, padded], batch.y[0, padded]
+            padded = np.minimum(np.arange(width), size - 1)
+            columns = slice(step * width, (step + 1) * width)
+            x[row, columns] = batch.x[0, padded]
+            y[row, columns] = batch.y[0, padded]
         return Examples(x, y)
 
     def _read_examples_from_user_data(self, clients: Integers, positions: Integers) -> Examples:

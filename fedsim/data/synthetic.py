@@ -202,14 +202,16 @@ class SyntheticData:
 
 def generate_all_examples(data: SyntheticData) -> Partitioned:
     """Generate all examples of a synthetic dataset, and return them as client data in memory."""
-    counts, total = data.num_examples, int(data.num_examples.sum())
+    counts = data.num_examples
+    total = int(data.num_examples.sum())
     starts = np.cumsum(counts) - counts
     x = np.empty((total, data.law.dimension), np.float32)
     y = np.empty(total, np.int64)
     for indices, positions, mask in _iterate_example_blocks(counts):
         rows = _generate_examples(data.law, data.seed, indices, positions)
         index = (starts[indices][:, None] + positions)[mask]
-        x[index], y[index] = rows.x[mask], rows.y[mask]
+        x[index] = rows.x[mask]
+        y[index] = rows.y[mask]
     owners = np.repeat(np.arange(data.num_clients), counts)
     assert data.test is not None
     test = data.test.x, data.test.y
@@ -237,7 +239,8 @@ def _place_test_examples(config: Synthetic) -> tuple[Ints, Ints]:
 def _generate_test_set(config: Synthetic, seed: int) -> Examples:
     clients, positions = _place_test_examples(config)
     rows = _generate_examples(config, seed, clients, positions[:, None], purpose=_TEST)
-    x, y = rows.x[:, 0], rows.y[:, 0]
+    x = rows.x[:, 0]
+    y = rows.y[:, 0]
     x.setflags(write=False)
     y.setflags(write=False)
     return Examples(x, y)

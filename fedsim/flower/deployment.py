@@ -50,7 +50,9 @@ from fedsim.server.base import ServerState
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
 
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
-SETTINGS_FILE, SCHEDULE_FILE, REPLAY_FILE = DEPLOYMENT_FILE, "schedule.npz", "replay.yaml"
+SETTINGS_FILE = DEPLOYMENT_FILE
+SCHEDULE_FILE = "schedule.npz"
+REPLAY_FILE = "replay.yaml"
 GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
 AVERAGE = "#average"

@@ -43,7 +43,8 @@ class Exchange:
 
     def is_awaited(self, reply: Message) -> bool:
         """Return whether a reply belongs to this round. A loop may set group IDs, also on copies of messages."""
-        node, group = reply.metadata.src_node_id, reply.metadata.group_id
+        node = reply.metadata.src_node_id
+        group = reply.metadata.group_id
         # The SuperLink answers for a dead node under its own ID.
         if node not in self.problems:
             return False

@@ -57,7 +57,8 @@ class FlatModel:
         """Make `record` the current model in place of `params`, and return its vector."""
         if set(record) != set(self.dtypes):
             raise ScenarioError("arrays: have other names than in round 1; a rule's state fits only one model")
-        parts, kept = [], {}
+        parts = []
+        kept = {}
         for name, part in self._slices.items():
             try:
                 values = self._read_array(record, name)
@@ -149,7 +150,9 @@ class FlatModel:
     def _read_array(self, record: ArrayRecord, name: str) -> Values:
         if name not in record:
             raise InvalidReplyError(f"the reply lacks the array {name}")
-        array, header, shape = record[name], self._headers[name], self.shapes[name]
+        array = record[name]
+        header = self._headers[name]
+        shape = self.shapes[name]
         try:
             # The usual encoding needs no copy.
             if type(array) is Array and array.data.startswith(header):

@@ -130,7 +130,8 @@ class ServerAppGossip(DeployedStrategy):
 
     def _plan_for(self, nodes: Iterable[int]) -> list[int]:
         """Plan the round for the sampled clients of these nodes. Return the nodes that trained from a wrong model."""
-        exchange, models = self._exchange, self._stored.models
+        exchange = self._exchange
+        models = self._stored.models
         places = {node: self._roster.get_place(node) for node in nodes}
         clients = {node: place for node, place in places.items() if place is not None and place in exchange.sampled}
         present = np.array(sorted(set(clients.values())), np.int64)
@@ -167,7 +168,8 @@ class ServerAppGossip(DeployedStrategy):
         self._sent = {}
 
     def _aggregate(self, round: int, updates: Mapping[int, ClientUpdate]) -> RoundResult:
-        before, clients = self._state, self._cohort
+        before = self._state
+        clients = self._cohort
         weights = self._unequal_weights
         weights = None if weights is None else weights * len(weights)
         gossip, exchange = plan_merge(self.rule, self._plan, self._world, clients, weights)
@@ -196,14 +198,16 @@ class ServerAppGossip(DeployedStrategy):
 
     def _merge(self, rows: SparseMixingMatrix, updates: Mapping[int, ClientUpdate]) -> dict[str, float]:
         """Replace the participants' models, and return the mean correction factors."""
-        common, models = self._stored.common, self._stored.models
+        common = self._stored.common
+        models = self._stored.models
         tensors = ParameterTensorSlices.from_layout(self._model.layout, self.rule.tensors)
         trained = np.stack([self._starts[client].add(update) for client, update in updates.items()])
         integers = [update.integers for update in updates.values()]
         moments = compute_tensor_means_and_variances(trained, tensors)
         for k in np.flatnonzero(~np.isin(self._cohort, rows.clients)):
             models[self._cohort[k]] = common.with_values(trained[k], [integers[k]], np.ones(1))
-        merged, factors = np.empty_like(trained[:1]), []
+        merged = np.empty_like(trained[:1])
+        factors = []
         average = find_custom_average(self.rule)
         for client, (first, end) in zip(rows.clients.tolist(), pairwise(rows.starts), strict=True):
             senders = self._cohort.searchsorted(rows.senders[first:end])
@@ -225,7 +229,8 @@ class ServerAppGossip(DeployedStrategy):
         return {f"correction_factor.{name}": mean for name, mean in zip(tensors.names, means, strict=True)}
 
     def _warn_about_mixing(self, round: int) -> None:
-        state, weights = self._state.rule, self.population.weights
+        state = self._state.rule
+        weights = self.population.weights
         if round == 1 and (text := describe_favoring_graph(self.rule, self._world, weights)):
             self._warn(text)
         if round == self._last_round and (text := describe_inactive(self.rule, state.has_trained, weights)):

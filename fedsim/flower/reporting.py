@@ -51,7 +51,9 @@ class Reporter:
         self, deployment: Deployment, num_rounds: int, variance: EstimateSamplingVariance | str | None = None
     ) -> None:
         self._variance = variance
-        path, scenario, settings = deployment.path, deployment.scenario, deployment.settings
+        path = deployment.path
+        scenario = deployment.scenario
+        settings = deployment.settings
         self.deployment = deployment
         self._run = settings["run"]
         self._names: dict[str, set[str]] = {}
@@ -116,7 +118,8 @@ class Reporter:
 
     def end_round(self, round: int, outcome: RoundResult | None) -> None:
         """Write a round's metrics durably. Round 0 has only an evaluation."""
-        values, self._values = self._values, {}
+        values = self._values
+        self._values = {}
         evaluation = self._split_off_evaluation(round, values)
         if outcome is not None:
             values |= self._measure(outcome)
@@ -140,7 +143,8 @@ class Reporter:
         return evaluation
 
     def _measure(self, outcome: RoundResult) -> dict[str, float]:
-        cohort, size = outcome.cohort, len(outcome.cohort)
+        cohort = outcome.cohort
+        size = len(outcome.cohort)
         last_seen = self.deployment.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
         ages = cohort.round - last_seen[last_seen > 0]

@@ -303,13 +303,15 @@ class DeployedStrategy(Strategy):
         last_change = time.monotonic()
         while len(nodes) < needed or (len(nodes) < wanted and time.monotonic() - last_change < CONNECTION_WAIT_S):
             time.sleep(POLL_INTERVAL_S)
-            before, nodes = nodes, set(grid.get_node_ids())
+            before = nodes
+            nodes = set(grid.get_node_ids())
             if nodes != before:
                 last_change = time.monotonic()
         return nodes
 
     def _ask_remaining_nodes(self) -> list[Message]:
-        exchange, messages = self._exchange, []
+        exchange = self._exchange
+        messages = []
         for node in self._roster.list_recipients(exchange.sampled):
             if node not in exchange.problems and node not in exchange.updates:
                 # A node is told only once: a mod before `identity_mod` may turn a reply without arrays into an error.
@@ -406,7 +408,8 @@ class DeployedStrategy(Strategy):
                 "and a variance can become negative; pass buffers=[their positions], or buffers=[] if there are none"
             )
         for client, update in updates.items() if self._checks_examples else ():
-            reported, listed = update.metrics[NUM_EXAMPLES_KEY], self.population.num_examples[client]
+            reported = update.metrics[NUM_EXAMPLES_KEY]
+            listed = self.population.num_examples[client]
             if reported != listed and self._is_first_warning(client):
                 advice = "correct the list" if self._roster.owners[client] else f"correct the list, or {USE_MOD}"
                 self._warn(f"client {client} reports {reported} examples, but num_examples has {listed}; {advice}")

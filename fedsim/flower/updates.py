@@ -97,7 +97,8 @@ class StoredUpdates:
 
     def _sum_updates(self, requests: Mapping[str, LinearSum], updates: Mapping[int, ClientUpdate]) -> dict[str, Vector]:
         """Compute all sums in one pass over the vectors."""
-        rows, weights = [], []
+        rows = []
+        weights = []
         for position, (client, update) in enumerate(updates.items()):
             rows.append(update.delta)
             weights.append([r.fresh[position if r.over == "cohort" else client] for r in requests.values()])

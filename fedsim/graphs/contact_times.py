@@ -20,7 +20,8 @@ def find_decimal_mark(path: Path, table: EdgeTable, columns: Sequence[str]) -> D
     shown: dict[DecimalMark, str] = {}
     ambiguous = []
     for cell in lines:
-        point, comma = normalize_number_text(cell, "point"), normalize_number_text(cell, "comma")
+        point = normalize_number_text(cell, "point")
+        comma = normalize_number_text(cell, "comma")
         if point != comma and point and comma:
             ambiguous.append(cell)
         elif point != comma:

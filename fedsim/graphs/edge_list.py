@@ -22,7 +22,8 @@ HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 """The column names by which the two ends of an edge are found among other columns."""
 _ID = re.compile(r"[0-9]{1,18}(?![.,]000$)(?:[.,]0+)?|[0-9](?:\.[0-9]+)?[eE]\+?0?[0-9]")
 """A client id, perhaps written as a float, as NumPy does. 1.000 is not accepted, because it may mean a thousand."""
-_NO_CELLS, _ONE_CELL = "empty or read as a comment", "holding only one cell"
+_NO_CELLS = "empty or read as a comment"
+_ONE_CELL = "holding only one cell"
 NUMBER_START = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
@@ -85,7 +86,8 @@ def _read_named_rows(path: Path, names: ClientNames) -> tuple[list[Record], str 
             label for label, position in zip(labels, names.find_by_name(labels), strict=True) if position != UNKNOWN
         }
         if len(found) > len(known):
-            best, known = rows, found
+            best = rows
+            known = found
     if not known:
         return None
     if by_header := _read_rows_by_header(path, best):

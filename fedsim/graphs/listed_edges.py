@@ -87,7 +87,8 @@ def read_listed_edges(
     path: Path, world: EnvironmentInfo, ids: ClientIds | None, directed: bool | None, round_s: float | None
 ) -> ListedEdges:
     """Read a graph file with the options of `EdgeList`, and warn about the columns that are not used."""
-    count, names = world.num_clients, world.client_names
+    count = world.num_clients
+    names = world.client_names
     table = read_edge_table(path, count, names, has_times=round_s is not None)
     time = None if table is None else table.find_column(TIME)
     if round_s is not None and time is None:
@@ -98,7 +99,8 @@ def read_listed_edges(
         return ListedEdges.create(count, read_edges(path, count, names, ids), bool(directed))
     pairs = _find_clients(path, table, world, ids, may_renumber=time is not None or table.nodes is not None)
     direction, is_directed = _read_directions(path, table)
-    used, rounds = {direction}, None
+    used = {direction}
+    rounds = None
     if round_s is not None and time is not None:
         end = table.find_column(END_TIME)
         mark = None if names.reads_times_by_cell else find_decimal_mark(path, table, [time, end or time])
@@ -122,7 +124,8 @@ def _find_clients(
 ) -> Ids:
     """Find each edge's clients. A recorded network has IDs of its own, which go to unnamed clients in order."""
     labels = list(table.nodes or dict.fromkeys(label for _, ends in table.rows for label in ends))
-    count, names = world.num_clients, world.client_names
+    count = world.num_clients
+    names = world.client_names
     match = names.find(labels, count, ids)
     has_own_ids = may_renumber and UNKNOWN in match.positions and all(labels)
     if has_own_ids and (names.names is None or ids == "positions"):

@@ -16,7 +16,9 @@ from fedsim.metrics.registry import METRICS, get_metric_or_placeholder, is_built
 from fedsim.metrics.sampling_summary import get_section
 
 DECLARATIONS_KEY = "declared_metrics"
-_CUSTOM, _PER_CLIENT, _REQUESTED = "custom metrics", "per-client metrics", "requested metrics"
+_CUSTOM = "custom metrics"
+_PER_CLIENT = "per-client metrics"
+_REQUESTED = "requested metrics"
 _COLUMN_ORDER = (
     "personal_*_mean", "test_accuracy", "test_*", "attack_success_rate", "attackers_mean", "attacker_weight",
     "skipped_steps", _CUSTOM, _PER_CLIENT, _REQUESTED, "node_accuracy_mean", "test_loss", "node_loss_mean", "distance",
@@ -87,7 +89,8 @@ def read_declaration(name: str, summaries: Iterable[Any]) -> Metric:
         summaries = list(summaries)
         # A run that has ended says whether the metric of this name is fedsim's.
         if all(summaries) and summaries and not any(map(get_section, summaries)):
-            metric, is_built_in = Metric(name, "1", "a custom metric of the run", signed=True, shown_in=RESULT), False
+            metric = Metric(name, "1", "a custom metric of the run", signed=True, shown_in=RESULT)
+            is_built_in = False
     for summary in () if is_built_in else summaries:
         better = _get(_get(summary, "better"), metric.name)
         if better in ("higher", "lower") and better != metric.better:

@@ -284,9 +284,11 @@ def _define_client_summary_metrics(
         ("personal", "personal", "the personal model (after any fine-tuning)", "personal {}"),
         ("last_seen", "last_seen", "the most recent locally trained model", "last-seen {}"),
     )
-    statistics, subgroups = [], []
+    statistics = []
+    subgroups = []
     for fact, prefix, model, title_format in kinds:
-        base_name, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
+        base_name = f"{prefix}_{name}"
+        text = f"{name} of {model} on each client's own examples"
         title = title_format.format(name.replace("_", " "))
         define = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
         define = partial(define, shown_in=DETAIL, model="global" if fact == "own" else "personal")
@@ -330,7 +332,8 @@ def define_per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
 
     They report an evaluation metric, such as accuracy, separately for each group's model.
     """
-    name, label = metric.name, metric.name.replace("_", " ")
+    name = metric.name
+    label = metric.name.replace("_", " ")
     client_meaning = f"{name} of each cluster's model on its clients' own examples: mean over clients"
     variants = (
         (f"cluster_{name}", f"{name} of each cluster's model on the test set", f"test {label} of each cluster's model"),

@@ -125,7 +125,8 @@ class _SinkThread:
     """A background thread that takes events from a queue and writes them to one sink in batches."""
 
     def __init__(self, sink: Sink) -> None:
-        self._sink, self.patience_s = sink, sink.patience_s
+        self._sink = sink
+        self.patience_s = sink.patience_s
         self._queue: queue.SimpleQueue[Event | threading.Event | _EndOfEventQueue] = queue.SimpleQueue()
         self._wake_up = threading.Event()
         self._batch: list[Event] = []

@@ -255,7 +255,8 @@ def get_display_name(name: str, metric: Metric | None = None) -> str:
     >>> get_display_name("probe_variance.fedvarp")
     'variance of the applied update, fedvarp'
     """
-    label, tag = (metric or get_metric_or_placeholder(name)).display_name, name.partition(".")[2]
+    label = (metric or get_metric_or_placeholder(name)).display_name
+    tag = name.partition(".")[2]
     return label if tag in ("", "this") else f"{label}, {tag}"
 
 

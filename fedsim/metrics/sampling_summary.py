@@ -42,7 +42,8 @@ def summarize_estimates(
         section["server_schedule"] = serialize_config_value(rule.server_schedule)
     if rule.server_optimizer is not None:
         section["server_optimizer"] = type(rule.server_optimizer).__name__
-    rounds, estimates = np.array([*values]), np.array([*values.values()])
+    rounds = np.array([*values])
+    estimates = np.array([*values.values()])
     with np.errstate(over="ignore", invalid="ignore"):
         scaled = float((estimates * compute_squared_rates(section, rounds)).mean())
         return section | {"mean": float(estimates.mean()), "scaled_mean": scaled, "rounds": [min(values), max(values)]}
@@ -55,7 +56,8 @@ def compute_squared_rates(server: Mapping[str, Any], rounds: Ids) -> Vector:
     [9.0, 9.0]
     """
     try:
-        rate, options = float(server.get("server_lr", 1.0)), server.get("server_schedule")
+        rate = float(server.get("server_lr", 1.0))
+        options = server.get("server_schedule")
         if options is None:
             return np.full(len(rounds), rate * rate)
         schedule = _SCHEDULES()[options["kind"]](**options)

@@ -33,7 +33,8 @@ class ServiceClient:
     """A connection that opens when it is needed. `option` names the source of the URL in errors."""
 
     def __init__(self, url: str, token: str | None, timeout_s: float, option: str = "metrics.service") -> None:
-        self.url, self.token = url, token
+        self.url = url
+        self.token = token
         self.receipt: str | None = None
         """The `RECEIPT_HEADER` of the latest answer."""
         self._parts = parse_service_url(url, option)

@@ -152,7 +152,8 @@ class UndeliveredEventFile:
         except BaseException:
             os.close(file)
             raise
-        self._file, self._delivered = file, 0
+        self._file = file
+        self._delivered = 0
         return file
 
     def _read_undelivered_lines(self) -> tuple[list[bytes], int]:

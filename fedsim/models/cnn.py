@@ -54,7 +54,9 @@ class Cnn(NeuralNetwork):
 
         from fedsim.models.modules.pooling import pool_and_relu
 
-        channels, side, dense = self.channels, self.kernel, self.dense
+        channels = self.channels
+        side = self.kernel
+        dense = self.dense
         image_channels, height, width = require_image_shape(self.name, input_shape, self.min_image_side)
         features = channels[-1] * (height >> len(channels)) * (width >> len(channels))
 

@@ -95,7 +95,8 @@ def draw_initial_parameters(
     for name, view in layout.split_into_views(flat).items():
         layer, dot, role = name.rpartition(".")
         matrix = f"{layer}{dot}{role.replace('bias', 'weight')}"  # A bias uses its weight's scheme and fans.
-        layer_scheme, weight = last if matrix in matrices[-1:] else hidden, shapes.get(matrix, view.shape)
+        layer_scheme = last if matrix in matrices[-1:] else hidden
+        weight = shapes.get(matrix, view.shape)
         if "bias" in role and (layer_scheme != "torch" or len(weight) < 2):
             view[...] = 0.0
         elif len(weight) < 2:

@@ -74,7 +74,8 @@ class RecurrentNetwork(NeuralNetwork):
             padding=self.padding if isinstance(self.padding, int) else None,
             outputs_per_step=num_outputs if self.outputs == "all" else None,
         )
-        width, sensor_axis = 1, None
+        width = 1
+        sensor_axis = None
         if form.vocabulary:
             width = self.embedding or 16
         elif len(input_shape) == 2:

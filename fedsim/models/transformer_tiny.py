@@ -45,15 +45,22 @@ class TransformerTiny(SequenceModel):
         from torch import nn
         from torch.nn.functional import gelu
 
-        length, vocabulary = self.require_sequence_length(input_shape), self.vocabulary or num_outputs
-        width, heads, depth, outputs = self.width, self.heads, self.layers, self.outputs
+        length = self.require_sequence_length(input_shape)
+        vocabulary = self.vocabulary or num_outputs
+        width = self.width
+        heads = self.heads
+        depth = self.layers
+        outputs = self.outputs
 
         class Layer(nn.Module):
             def __init__(self) -> None:
                 super().__init__()
-                self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
-                self.attention, self.mixed = nn.Linear(width, 3 * width), nn.Linear(width, width)
-                self.dense1, self.dense2 = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+                self.norm1 = nn.LayerNorm(width)
+                self.norm2 = nn.LayerNorm(width)
+                self.attention = nn.Linear(width, 3 * width)
+                self.mixed = nn.Linear(width, width)
+                self.dense1 = nn.Linear(width, 4 * width)
+                self.dense2 = nn.Linear(4 * width, width)
 
             def forward(self, h: Tensor, mask: Tensor) -> Tensor:
                 # h (B, T, W); queries, keys and values (B, heads, T, W / heads)
@@ -68,9 +75,11 @@ class TransformerTiny(SequenceModel):
         class TransformerModule(nn.Module):
             def __init__(self) -> None:
                 super().__init__()
-                self.embedding, self.position = nn.Embedding(vocabulary, width), nn.Embedding(length, width)
+                self.embedding = nn.Embedding(vocabulary, width)
+                self.position = nn.Embedding(length, width)
                 self.layers = nn.ModuleList(Layer() for _ in range(depth))
-                self.norm, self.output = nn.LayerNorm(width), nn.Linear(width, num_outputs)
+                self.norm = nn.LayerNorm(width)
+                self.output = nn.Linear(width, num_outputs)
 
             def forward(self, x: Tensor) -> Tensor:
                 positions = torch.arange(length, device=x.device)

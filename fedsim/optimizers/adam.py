@@ -34,14 +34,16 @@ class Adam(Optimizer):
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
         """Take one Adam step, updating the weights and both moments in place."""
-        (first, second), (beta1, beta2) = slots, self.betas
+        first, second = slots
+        beta1, beta2 = self.betas
         first.lerp_(gradient, 1 - beta1)
         second.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
         if isinstance(count, int | float):  # same operations as torch.optim, for bitwise identical results
             denominator = (second.sqrt() / (1 - beta2**count) ** 0.5).add_(self.eps)
             weight.addcdiv_(first, denominator, value=-(rate / (1 - beta1**count)))
         else:
-            root, step_size = (1 - beta2**count) ** 0.5, rate / (1 - beta1**count)
+            root = (1 - beta2**count) ** 0.5
+            step_size = rate / (1 - beta1**count)
             # The powers are computed in float64, because 1 - beta2**count is tiny at first.
             denominator = second.sqrt().div_(root.to(weight.dtype)).add_(self.eps)
             weight.sub_(first.mul(step_size.to(weight.dtype)).div_(denominator))

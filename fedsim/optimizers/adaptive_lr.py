@@ -47,7 +47,8 @@ class AdaptiveLrScheduler:
     """
 
     def __init__(self, pace: AdaptiveLrSettings, first: float) -> None:
-        self._settings, self._first_factor = pace, first
+        self._settings = pace
+        self._first_factor = first
         self._rates: Tensor | None = None
         self._previous: Tensor | None = None
         self._server_update: Tensor | None = None
@@ -60,7 +61,8 @@ class AdaptiveLrScheduler:
         import torch
 
         if isinstance(self._settings, MultiplicativeFedHyperSettings):
-            count, device = len(gradients[0]), gradients[0].device
+            count = len(gradients[0])
+            device = gradients[0].device
             return torch.ones(count, dtype=torch.float64, device=device) if self._rates is None else self._rates[:count]
         flat = torch.cat([flatten_to_one_row_per_client(gradient).double() for gradient in gradients], dim=1)
         if self._rates is None or self._previous is None:
@@ -102,7 +104,8 @@ class AdaptiveLrScheduler:
             + self._settings.epsilon * (step * self._server_update).sum(1)
         )
         rates = self._rates[: len(step)] * growth.clamp(max=MAX_GROWTH)
-        self._rates, self._previous = rates.clamp(1.0 / self._settings.bound, self._settings.bound), step
+        self._rates = rates.clamp(1.0 / self._settings.bound, self._settings.bound)
+        self._previous = step
 
 
 def flatten_to_one_row_per_client(stacked: Tensor) -> Tensor:

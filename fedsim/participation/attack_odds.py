@@ -55,7 +55,8 @@ def compute_distribution(
     config: Participation, process: ParticipationProcess, attackers: Attackers
 ) -> CohortCounts | None:
     """Return the distribution of one cohort if the rounds are independent and it has a closed form."""
-    total, count = process.num_clients, int(attackers.mask.sum())
+    total = process.num_clients
+    count = int(attackers.mask.sum())
     if (size := _get_uniform_size(config, total)) is not None:
         drawn = np.arange(size + 1)
         present = np.full(size + 1, count) if attackers.are_always_present else drawn
@@ -105,13 +106,15 @@ def summarize_odds(
 
     `samples` holds the cohorts of other seeds. It is read only without the `exact` distribution.
     """
-    rounds, runs = len(observed.sizes), [] if exact is not None else list(samples)
+    rounds = len(observed.sizes)
+    runs = [] if exact is not None else list(samples)
     numbers: dict[str, Any] = {"rounds": rounds, "seeds": len(runs), "update_share_observed": observed.attacker_share}
     numbers["update_share"] = _average(run.attacker_share for run in runs) if exact is None else exact.attacker_share
     for name, event in events.items():
         if exact is None:
             chances = [run.compute_chance(event) for run in runs]
-            once, ever = _average(chances), _average(chance > 0 for chance in chances)
+            once = _average(chances)
+            ever = _average(chance > 0 for chance in chances)
         else:
             once = exact.compute_chance(event)
             ever = 1 - (1 - once) ** rounds

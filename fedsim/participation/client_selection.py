@@ -71,7 +71,8 @@ class ClientSamplingProcess:
     @cached_property
     def sampling_design(self) -> SamplingDesign | None:
         """A uniform design if the available clients are one, or else a limit where its approximation holds."""
-        design, count = get_design_of_part(self.inner), self.num_clients
+        design = get_design_of_part(self.inner)
+        count = self.num_clients
         # If groups join or leave, the chance of being sampled changes during the run.
         if design is None or design.probabilities is None or self.inner.probabilities is None:
             return None

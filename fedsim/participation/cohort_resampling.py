@@ -67,7 +67,9 @@ class _Replay(Participation):
     jump: _Jump
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
-        process, source, target = self.replayed, self.jump.source, self.jump.target
+        process = self.replayed
+        source = self.jump.source
+        target = self.jump.target
         if not isinstance(process, AvailabilityTraceProcess):
             return _ShiftedProcess(process, target - source, process.num_clients, process.probabilities)
         first_s = process.offset_s

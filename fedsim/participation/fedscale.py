@@ -55,7 +55,8 @@ def read_availability_windows(
     """
     entries = _read_device_entries(path, world, ids)
     rows: list[tuple[int, float, float]] = []
-    lengths, problems = np.ones(len(entries)), []
+    lengths = np.ones(len(entries))
+    problems = []
     for client, (name, device) in enumerate(entries):
         start, end = (_to_finite_vector(device.get(key)) for key in ("active", "inactive"))
         finish = _to_finite_vector([device.get("finish_time")])
@@ -77,7 +78,8 @@ def read_availability_windows(
 def read_log(path: Path, world: EnvironmentInfo | None, ids: ClientIds | None) -> DeviceLog:
     """Read `client_behave_trace` as a log."""
     devices, start, end, periods = read_availability_windows(path, world, ids)
-    count, last_s = len(periods), float(periods.max())
+    count = len(periods)
+    last_s = float(periods.max())
     names = tuple(map(str, range(count)))
     sessions = Sessions.merge(count, devices, start, end)
     return DeviceLog(path, names, np.zeros(count, np.int64), sessions, LogClock(), 0, last_s, last_s, periods_s=periods)
@@ -86,7 +88,8 @@ def read_log(path: Path, world: EnvironmentInfo | None, ids: ClientIds | None) -
 def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: ClientIds | None = None) -> list[Vector]:
     """Read each client's steps, uploaded bytes and downloaded bytes per second from FedScale's device file."""
     entries = _read_device_entries(path, world, ids)
-    capacities, problems = np.ones((len(entries), 2)), []
+    capacities = np.ones((len(entries), 2))
+    problems = []
     for client, (name, device) in enumerate(entries):
         pair = _to_finite_vector([device.get("computation"), device.get("communication")])
         if pair is None or not (pair > 0).all():
@@ -95,7 +98,8 @@ def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: Client
             capacities[client] = pair
     _raise_device_file_errors(path, problems)
     # A kilobit has 1024 bits. Upload and download have the same bandwidth.
-    steps, bandwidth = 1000.0 / (FORWARD_PASSES_PER_STEP * batch_size * capacities[:, 0]), capacities[:, 1] * 1024 / 8
+    steps = 1000.0 / (FORWARD_PASSES_PER_STEP * batch_size * capacities[:, 0])
+    bandwidth = capacities[:, 1] * 1024 / 8
     return [steps, bandwidth, bandwidth.copy()]
 
 

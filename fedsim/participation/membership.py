@@ -82,7 +82,8 @@ class GroupEnvironment(EnvironmentInfo):
     @classmethod
     def create(cls, outer: EnvironmentInfo, members: Ids, seed: int) -> GroupEnvironment:
         """Return the environment of some of `outer`'s clients."""
-        counts, names = outer.label_counts, outer.client_names
+        counts = outer.label_counts
+        names = outer.client_names
         if names.names is not None:
             names = replace(names, names=tuple(names.names[client] for client in members.tolist()))
         return cls(

@@ -179,7 +179,8 @@ class MessageAccount:
 
     def record_round(self, receivers: Ids, accepted: Ids, patch_rank: int) -> None:
         """Record who received the model, whose update the server accepted, and the rank of the round's patch."""
-        history, count = self.history, self.num_clients
+        history = self.history
+        count = self.num_clients
         has_uploaded = missed_rank = None
         if self.first_sent_whole:
             has_uploaded = np.zeros(count, bool) if history.has_uploaded is None else history.has_uploaded.copy()
@@ -192,7 +193,8 @@ class MessageAccount:
 
     def record_downloads(self, round: int, messages: RoundMessages) -> None:
         """Remember the size of the strategy's further arrays in a round, if it differs from that of the last one."""
-        size, changes = sum(messages.downloads), self.history.download_changes
+        size = sum(messages.downloads)
+        changes = self.history.download_changes
         if changes is None:
             self.history = replace(self.history, download_changes=np.array([[round, size]]))
         elif changes[-1, 1] != size:

@@ -173,7 +173,8 @@ def apply_group_lengths(
 
 def check_named_groups(groups: GroupsByName, world: EnvironmentInfo | None) -> Iterator[tuple[Key, str]]:
     """Yield (key, message) for invalid names, members and speeds. `world` is None if the clients are not known yet."""
-    names, listed = list(groups), list(groups.values())
+    names = list(groups)
+    listed = list(groups.values())
     for name in names:
         if not _NAME.fullmatch(name):
             yield ("groups", name), "a group's name may have up to 60 letters, digits, spaces, _ and -; rename it"

@@ -177,7 +177,8 @@ def _remove_percent_signs(cells: TableCells, index: int) -> list[int]:
 def _describe_invalid_rows(
     cells: TableCells, column_indices: dict[str, int], columns: dict[str, Vector], ragged: dict[int, int]
 ) -> list[Problem]:
-    file, width = str(cells.path), len(cells.names)
+    file = str(cells.path)
+    width = len(cells.names)
     problems = [
         Problem(file, int(cells.lines[row]), 1, "", f"has {count} fields instead of {width}")
         for row, count in ragged.items()

@@ -43,7 +43,8 @@ class PartialWork:
         """
         assert clock.deadline_s is not None
         # Bisection agrees with the clock to the last bit, and solving for the steps would not.
-        low, high = np.zeros(len(clients), np.int64), self.planned[clients]
+        low = np.zeros(len(clients), np.int64)
+        high = self.planned[clients]
         while (low < high).any():
             middle = (low + high + 1) // 2
             seconds = clock.compute_completion_seconds(round, clients, self.count_gradients(clients, middle), down, up)

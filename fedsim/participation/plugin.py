@@ -127,7 +127,8 @@ def build_participation_plugin_config(extension_point: ExtensionPoint, plugin_re
                 "is a function, so it must take `world` and return an object with cohort(round)",
             )
     elif not isinstance(target, type) and callable(getattr(target, "cohort", None) or getattr(target, "process", None)):
-        options, world_parameters = (), frozenset()
+        options = ()
+        world_parameters = frozenset()
     else:
         raise build_invalid_plugin_error(extension_point, plugin_ref)
     method = "cohort" if callable(getattr(target, "cohort", None)) else "process"
@@ -135,7 +136,8 @@ def build_participation_plugin_config(extension_point: ExtensionPoint, plugin_re
     if not inspect.isroutine(target):
         _check_method_signature(extension_point, plugin_ref, method, expected)
 
-    location, is_factory = plugin_ref.location, isinstance(target, type) or inspect.isroutine(target)
+    location = plugin_ref.location
+    is_factory = isinstance(target, type) or inspect.isroutine(target)
 
     def process(self: Any, world: EnvironmentInfo) -> CustomParticipationProcess:
         world = _reduce_seed_to_63_bits(world)
@@ -177,7 +179,8 @@ def _reduce_seed_to_63_bits(world: EnvironmentInfo) -> EnvironmentInfo:
 
 def _wrap_user_process_builder(target: Any, plugin_ref: PluginRef) -> Any:
     user_method = target.build_unmodified_process if target.process is Participation.process else target.process
-    build, location = wrap_user_method(user_method, str(plugin_ref.text)), plugin_ref.location
+    build = wrap_user_method(user_method, str(plugin_ref.text))
+    location = plugin_ref.location
 
     def process(self: Any, world: EnvironmentInfo) -> CustomParticipationProcess:
         world = _reduce_seed_to_63_bits(world)

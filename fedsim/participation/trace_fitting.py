@@ -61,14 +61,19 @@ def fit_markov_availability(available: AvailabilityMatrix) -> FittedParticipatio
     clients' rates differ only by chance, all get p = A / (A + D), with a standard error from the delta method.
     Otherwise each keeps its rate, and `activation` gives as many returns as the trace has.
     """
-    now, after = available[:-1], available[1:]
-    away, present = int((~now).sum()), int(now.sum())
-    returns, departures = int((~now & after).sum()), int((now & ~after).sum())
+    now = available[:-1]
+    after = available[1:]
+    away = int((~now).sum())
+    present = int(now.sum())
+    returns = int((~now & after).sum())
+    departures = int((now & ~after).sum())
     if not returns or not departures:
         raise ScenarioError("--kind markov: cannot be fitted: the trace needs clients that both leave and return")
-    p_return, p_leave = returns / away, departures / present
+    p_return = returns / away
+    p_leave = departures / present
     switching = p_return + p_leave
-    return_error, leave_error = sqrt(p_return * (1 - p_return) / away), sqrt(p_leave * (1 - p_leave) / present)
+    return_error = sqrt(p_return * (1 - p_return) / away)
+    leave_error = sqrt(p_leave * (1 - p_leave) / present)
     errors = {"activation": return_error}
     rates = _find_unequal_rates(available, memory=max(1, 2 / switching - 1))
     if rates is None:
@@ -83,7 +88,8 @@ def fit_markov_availability(available: AvailabilityMatrix) -> FittedParticipatio
 
 def _solve_activation(rates: Vector, returns_per_round: float) -> float:
     """Bisect, because a rare client cannot return more often than it is present."""
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     for _ in range(50):
         middle = (low + high) / 2
         is_too_low = np.minimum(middle * (1 - rates), rates).sum() < returns_per_round
@@ -238,7 +244,8 @@ def sample_stretch(trace: AvailabilityTraceProcess, round_s: float) -> tuple[Ava
     """Return who is available in one pass through a trace from its start, and a description of these rounds."""
     first_s = max(trace.begin_s, trace.log.first_s)
     length_s = min(trace.until_s, trace.log.last_s) - first_s
-    rounds, most = int(length_s / round_s + 1e-9), min(MAX_ROUNDS, _MAX_CELLS // trace.num_clients)
+    rounds = int(length_s / round_s + 1e-9)
+    most = min(MAX_ROUNDS, _MAX_CELLS // trace.num_clients)
     if not 4 <= rounds <= most:
         text = f"the trace of {length_s:g} s has {rounds:,} rounds of {round_s:g} s; 4 to {most:,} can be fitted"
         raise ScenarioError(f"--round-s: {text}")

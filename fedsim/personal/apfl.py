@@ -54,7 +54,9 @@ class Apfl(PersonalMethod):
         """
 
         def update_personal(step: LocalStep) -> None:
-            w, v, alpha = step.params, lane.state["v"][step.rows], lane.state["alpha"][step.rows]
+            w = step.params
+            v = lane.state["v"][step.rows]
+            alpha = lane.state["alpha"][step.rows]
             gradient = step.gradient(alpha * v + (1 - alpha) * w)
             lane.state["v"][step.rows] = v - step.lr * alpha * gradient
             if self.adaptive:

@@ -113,7 +113,8 @@ class PrototypeLoss(ClientHooks):
     def adjust_loss(self, step: TrainingStep, loss: Tensor) -> Tensor:
         import torch
 
-        z, known = step.features.flatten(1), step.shared[KNOWN]
+        z = step.features.flatten(1)
+        known = step.shared[KNOWN]
         members = (torch.arange(len(known), device=z.device)[:, None] == step.y).to(z.dtype)
         step.report("feature sums", members @ z.detach())
         step.report("class counts", members.sum(1))
@@ -161,7 +162,8 @@ class AveragePrototypes(Rule[PrototypeState]):
         return {name: LinearSum(ones, -ones if self.keeps_old else None, of=name) for name in (PROTOTYPES, KNOWN)}
 
     def step(self, state: PrototypeState, cohort: Cohort, sums: Sums) -> tuple[PrototypeState, None]:
-        totals, counts = sums[PROTOTYPES], sums[KNOWN]
+        totals = sums[PROTOTYPES]
+        counts = sums[KNOWN]
         if self.keeps_old:
             return PrototypeState(state.totals + totals, state.counts + counts), None
         sent = counts > 0

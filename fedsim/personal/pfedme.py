@@ -62,7 +62,8 @@ class PFedMe(PersonalMethod):
         lane.state["v"] = lane.params.copy()
 
         def compute_envelope_gradient(step: LocalStep) -> Rows:
-            w, v = step.params, lane.state["v"][step.rows]
+            w = step.params
+            v = lane.state["v"][step.rows]
             rate = self.inner_lr or step.lr / (1 + step.lr * mu)
             for _ in range(self.inner_steps):
                 v = v - rate * (step.gradient(v) + mu * (v - w))

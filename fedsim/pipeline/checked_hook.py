@@ -49,7 +49,8 @@ class CheckedHook(ClientHooks):
         must_declare = isinstance(self.entry.hook, PluginConfig) and not self.entry.is_strategy
         if must_declare or not isinstance(returned, Mapping):
             return self._check("after_training", lane, returned, {})
-        declared, shape = self._list_declared(), (len(lane.clients), lane.setup.layout.size)
+        declared = self._list_declared()
+        shape = (len(lane.clients), lane.setup.layout.size)
         summed = {request.of for request in self.task.sums.values() if isinstance(request, LinearSum)}
         known = {name: rows for name, rows in returned.items() if name in declared}
         others = {name: rows for name, rows in returned.items() if name not in declared}

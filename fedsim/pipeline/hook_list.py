@@ -137,7 +137,8 @@ def list_overridden_methods(cls: type[ClientHooks]) -> frozenset[str]:
 def _declare(hook: ClientHooks, setup: ClientSetup) -> DeclaredHook:
     hook.check_setup(setup)
     methods = list_overridden_methods(type(hook))
-    state, uploads = hook.declare_state(setup), hook.declare_uploads(setup)
+    state = hook.declare_state(setup)
+    uploads = hook.declare_uploads(setup)
     if not isinstance(state, Mapping) or not all(map(_is_numeric, state.values())):
         text = "must return a dict that maps each name to one client's initial value, a number or an array of numbers"
         raise ScenarioError(f"{locate_method(hook, 'declare_state')} {text}")

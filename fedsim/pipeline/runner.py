@@ -41,7 +41,8 @@ class _LazyArrays(Mapping[str, Any]):
     """The arrays that one hook may see. Each is read when it is needed."""
 
     def __init__(self, names: Sequence[str], read: Callable[[str], Any]) -> None:
-        self._names, self._read = names, read
+        self._names = names
+        self._read = read
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._names:
@@ -100,7 +101,10 @@ class ClientHookRunner:
         start_rounds: Mapping[int, int] | None = None,
         draw_rounds: Mapping[int, int] | None = None,
     ) -> None:
-        self.hooks, self.task, self.trainer, self.store = hooks, task, trainer, store
+        self.hooks = hooks
+        self.task = task
+        self.trainer = trainer
+        self.store = store
         self.arrival_round = task.round if arrival_round is None else arrival_round
         self.stores_update = task.store_updates
         self.statistics: dict[str, float] = {}
@@ -135,7 +139,8 @@ class ClientHookRunner:
         """Let the task's receivers replace their own models with the server's. A repeated task writes the same rows."""
         task = self.task
         if task.receivers is not None:
-            model, offset = task.params[: self.hooks.setup.layout.size], task.instructions.shared.get(OWN_MODEL_OFFSET)
+            model = task.params[: self.hooks.setup.layout.size]
+            offset = task.instructions.shared.get(OWN_MODEL_OFFSET)
             self.store.overwrite(OWN_MODEL, task.receivers, model if offset is None else model + offset)
 
     @property
@@ -161,8 +166,11 @@ class ClientHookRunner:
         return self._read_inputs(clients).inputs
 
     def _begin_lane(self, clients: Ids) -> tuple[_Lane, TrainingAdjustments]:
-        lane, instructions = self._read_inputs(clients), self.task.instructions
-        shape, parts, step_hooks = (len(clients), self.hooks.setup.layout.size), NO_ADJUSTMENTS, []
+        lane = self._read_inputs(clients)
+        instructions = self.task.instructions
+        shape = (len(clients), self.hooks.setup.layout.size)
+        parts = NO_ADJUSTMENTS
+        step_hooks = []
         if lane.models is not None:
             parts = TrainingAdjustments(start=lane.models, delta_from_start=True)
         for index, (entry, inputs) in enumerate(zip(self._entries, lane.inputs, strict=True)):
@@ -208,7 +216,9 @@ class ClientHookRunner:
         return rows.astype(self.task.params.dtype, copy=False)
 
     def _read_inputs(self, clients: Ids) -> _Lane:
-        lane, task, setup = _Lane(clients), self.task, self.hooks.setup
+        lane = _Lane(clients)
+        task = self.task
+        setup = self.hooks.setup
         if SENT_MODELS in task.instructions.per_client and len(clients):
             lane.models = self._read_sent_models(clients)
         if not self._entries:
@@ -260,7 +270,8 @@ class ClientHookRunner:
         return np.concatenate([self.trainer.compute_losses(params[k], clients[k : k + 1]) for k in range(len(clients))])
 
     def _read_sent_models(self, clients: Ids) -> Rows:
-        models, size = self.task.instructions.per_client[SENT_MODELS], self.hooks.setup.layout.size
+        models = self.task.instructions.per_client[SENT_MODELS]
+        size = self.hooks.setup.layout.size
         if models.shape[1:] != (size,):
             text = f"each row of `models` must have the {size} shared parameters, got the shape {models.shape[1:]}"
             raise PluginError(f"strategy: build_instructions: {text}")
@@ -304,7 +315,9 @@ class ClientHookRunner:
     def _describe_training(
         self, lane: TrainedLane, index: int, delta: Rows, received: Rows, vectors: Mapping[str, Rows]
     ) -> TrainedClients:
-        entry, task, fisher = self._entries[index], self.task, None
+        entry = self._entries[index]
+        task = self.task
+        fisher = None
         if entry.hook.needs_fisher or (entry.is_strategy and any(e.hook.needs_fisher for e in self._entries)):
             models = self._current.models
             moved = received if models is None else received + (models - task.params[: models.shape[1]])
@@ -327,7 +340,8 @@ class ClientHookRunner:
         )
 
     def _call_before_upload(self, lane: TrainedLane, index: int, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
-        entry, hook = self._entries[index], self._calls[index]
+        entry = self._entries[index]
+        hook = self._calls[index]
         copies = _LazyArrays(self._current.model_vectors, self._get_server_copy)
         sends_scalars = getattr(lane, "scalars", None) is not None
         inputs = replace(self._current.inputs[index], server_copies=copies, sends_scalars=sends_scalars)
@@ -354,7 +368,8 @@ class ClientHookRunner:
 
     def _accept(self, entry: DeclaredHook, returned: Mapping[str, Rows], *, is_upload: bool = False) -> dict[str, Rows]:
         """Convert a hook's arrays to the type and the device in which they are stored or sent."""
-        arrays, mask = {}, self._current.mask
+        arrays = {}
+        mask = self._current.mask
         for name, rows in returned.items():
             if name in self.hooks.state and name not in self.hooks.uploads:
                 arrays[name] = rows.astype(self.hooks.state[name].dtype, copy=False)
@@ -372,7 +387,8 @@ class ClientHookRunner:
 
     def close(self) -> None:
         """Release the lanes' arrays, because this object can outlive its task."""
-        self._entries, self._calls = [], []
+        self._entries = []
+        self._calls = []
         self._started, self._current = {}, _Lane(self.task.clients)
 
     def read_stored(self, name: str, clients: Ids) -> tuple[Ids, Rows]:
@@ -402,7 +418,8 @@ def read_with_initial_value(store: StoredArrays, name: str, clients: Ids, initia
     """Return a stored array (C, ...) of all the clients. A new client gets `initial`, by default a vector of zeros."""
     positions, rows = store.read(name, clients)
     if len(positions) < len(clients):
-        stored, rows = rows, np.zeros((len(clients), rows.shape[1]), rows.dtype, like=rows)
+        stored = rows
+        rows = np.zeros((len(clients), rows.shape[1]), rows.dtype, like=rows)
         if initial is not None:
             rows[:] = initial.reshape(1, -1)
         rows[positions] = stored

@@ -50,7 +50,10 @@ class RunningSums:
 
     def add(self, lane: TrainedLane, vectors: Mapping[str, Rows], squares: Vector | None = None) -> None:
         """Add what the clients of a lane send. `squares` are the squared norms of the updates before the hooks."""
-        run, task, store, clients = self._run, self._run.task, self._run.store, lane.clients
+        run = self._run
+        task = self._run.task
+        store = self._run.store
+        clients = lane.clients
         self._delivered.append(clients)
         flat = dict(vectors)
         for name in run.hooks.uploads:
@@ -100,11 +103,13 @@ class RunningSums:
 
     def finish(self, unfinished: Container[str] = ()) -> tuple[Ids, dict[str, Vector]]:
         """Return the clients that delivered, and the sums as the node sends them, except the `unfinished` ones."""
-        task, hooks = self._run.task, self._run.hooks
+        task = self._run.task
+        hooks = self._run.hooks
         clients = np.concatenate(self._delivered) if self._delivered else np.zeros(0, np.int64)
         if task.all_clients is not None:
             self._add_absent_clients(task.all_clients, np.setdiff1d(task.all_clients, clients, assume_unique=True))
-        layout, sums = hooks.setup.layout, {}
+        layout = hooks.setup.layout
+        sums = {}
         for name, request in task.sums.items():
             if name in unfinished and self._totals[name] is not None:
                 sums[name] = self._totals[name]

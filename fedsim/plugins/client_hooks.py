@@ -51,7 +51,8 @@ def check_hook_class(extension_point: ExtensionPoint, plugin_ref: PluginRef, cls
         text = f"sets stored_vectors to a string; write the tuple ({cls.stored_vectors!r},)"
         raise build_invalid_plugin_error(extension_point, plugin_ref, text)
     for name in (*WRAPPED_METHODS, *STEP_METHODS):
-        method, default = inspect.getattr_static(cls, name), getattr(ClientHooks, name)
+        method = inspect.getattr_static(cls, name)
+        default = getattr(ClientHooks, name)
         # A plain hook has had these methods from the start, so it cannot have older helpers of their names.
         if isinstance(method, HiddenHelper) and not issubclass(cls, Rule | Correction):
             method = None if find_own_callers(cls, name) else method.helper

@@ -85,7 +85,8 @@ def tracking_dataset_memory_use() -> Iterator[None]:
 def warn_if_loaded_data_is_large(size: int) -> None:
     """Record that `size` bytes of data are about to be loaded into memory, and warn if the total exceeds 1 GB."""
     total = _total_bytes.get() or [0]
-    before, total[0] = total[0], total[0] + size
+    before = total[0]
+    total[0] = total[0] + size
     if before <= LARGE_BYTES < total[0]:
         log.warning(
             "data.dataset: loading at least %.1f GB into memory; set `data.lazy: true` to read it batch by batch",

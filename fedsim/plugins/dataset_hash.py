@@ -177,7 +177,8 @@ def _try_to_cache_example(pairs: CachedExamples, item: Any) -> bool:
         return False
     if not (is_array(target) or np.isscalar(target)):
         return False
-    x, y = as_array(features), as_array(target)
+    x = as_array(features)
+    y = as_array(target)
     if pairs.y and (x.shape, x.dtype, y.shape) != (pairs.x.shape[1:], pairs.x.dtype, pairs.y[0].shape):
         return False
     if isinstance(features, np.ma.MaskedArray) or isinstance(target, np.ma.MaskedArray) or x.dtype.kind not in "fiub":

@@ -416,7 +416,9 @@ def read_plugin_options(
         raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has a signature that cannot be read: {error}"
         ) from error
-    options, supplied, has_kwargs = [], set(), False
+    options = []
+    supplied = set()
+    has_kwargs = False
     for name, parameter in signature.parameters.items():
         if parameter.kind is parameter.VAR_KEYWORD:
             has_kwargs = True
@@ -464,7 +466,8 @@ def _resolve_type_hints_one_by_one(owner: Any) -> dict[str, Any]:
             namespace = getattr(sys.modules.get(definer.__module__), "__dict__", {})
             annotations = definer.__annotations__ if inspect.get_annotations(definer) else {}
         else:
-            namespace, annotations = definer.__globals__, inspect.get_annotations(definer)
+            namespace = definer.__globals__
+            annotations = inspect.get_annotations(definer)
         for name, hint in annotations.items():
             try:
                 alone = type(name, (), {"__annotations__": {name: hint}})
@@ -525,7 +528,8 @@ def _mark_path_types_as_input_files(annotation: Any) -> Any:
 
     The contents of input files are part of the hash that identifies a scenario.
     """
-    origin, parts = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    parts = get_args(annotation)
     if annotation is Path:
         return InputPath
     if origin is Annotated:
@@ -544,7 +548,8 @@ def _mark_path_types_as_input_files(annotation: Any) -> Any:
 
 
 def _is_supported_option_type(annotation: Any) -> bool:
-    origin, parts = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    parts = get_args(annotation)
     if origin is Annotated:
         return _is_supported_option_type(parts[0])
     if origin is Literal or annotation in (bool, int, float, str, Path, NoneType, None, Any, list, tuple, dict, ...):

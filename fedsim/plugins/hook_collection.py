@@ -118,7 +118,8 @@ def _are_of_one_class(one: object, other: object) -> bool:
 
 def _reaches(hook: ClientHooks, component: object, name: str) -> bool:
     """Return whether a hook calls a method of the component, or has the same code under that name."""
-    cls, members = type(component), list_users_members(type(hook))
+    cls = type(component)
+    members = list_users_members(type(hook))
     if "create_client_hooks" in find_own_callers(cls, name):
         return True
     if members.get(name) is list_users_members(cls)[name]:

@@ -80,14 +80,17 @@ def _find_constant_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
     for part in parts:
         match part:
             case ast.Constant(value=str(text)):
-                more, is_complete = text, True
+                more = text
+                is_complete = True
             case ast.Name(id="__name__" | "__package__" | "__path__"):
                 # These count as empty, so that `__name__ + ".small"` gives the relative name `.small`.
-                more, is_complete = "", True
+                more = ""
+                is_complete = True
             case ast.Attribute(
                 value=ast.Name() | ast.Attribute() as module, attr="__name__" | "__package__" | "__path__"
             ):
-                more, is_complete = ast.unparse(module), True
+                more = ast.unparse(module)
+                is_complete = True
             case ast.JoinedStr(values=inner):
                 more, is_complete = _find_constant_string_prefix(inner)
             case ast.FormattedValue(value=value):
@@ -95,11 +98,14 @@ def _find_constant_string_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
             case ast.BinOp(left=left, op=ast.Add(), right=right):
                 more, is_complete = _find_constant_string_prefix([left, right])
             case ast.BinOp(left=ast.Constant(value=str(text)), op=ast.Mod()):
-                more, is_complete = text.partition("%")[0], False
+                more = text.partition("%")[0]
+                is_complete = False
             case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):
-                more, is_complete = text.partition("{")[0], False
+                more = text.partition("{")[0]
+                is_complete = False
             case _:
-                more, is_complete = "", False
+                more = ""
+                is_complete = False
         prefix += more
         if not is_complete:
             return prefix, False

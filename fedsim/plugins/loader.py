@@ -54,7 +54,8 @@ class _UserModuleLoader:
     """An import loader for user code, which resolves the module's imports in its own folder first."""
 
     def __init__(self, name: str, source: ModuleSource) -> None:
-        self._name, self._source = name, source
+        self._name = name
+        self._source = source
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Return None, which tells Python's import system to create the module object in the default way."""
@@ -208,7 +209,9 @@ class ModuleFolder:
     """
 
     def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
-        self.path, self.prefix, self.script_package = path, prefix, beside
+        self.path = path
+        self.prefix = prefix
+        self.script_package = beside
         self.loaded: dict[str, ModuleSource] = {}
 
     def get_full_module_name(self, dotted: str) -> str:
@@ -271,7 +274,8 @@ class ModuleFolder:
         return source
 
     def _read_source(self, dotted: str) -> ModuleSource | None:
-        file, base = self.find_module_file(dotted), os.path.join(self.path, *dotted.split("."))
+        file = self.find_module_file(dotted)
+        base = os.path.join(self.path, *dotted.split("."))
         if file is None:
             return ModuleSource("", b"", base) if os.path.isdir(base) else None
         with open(file, "rb") as stream:

@@ -184,7 +184,8 @@ class ObjectWithClassSourceCode:
     """A wrapper that pickles a value together with the source code of its class. It unpickles as the plain value."""
 
     def __init__(self, value: Any, sources: Mapping[str, ModuleSource]) -> None:
-        self._value, self._sources = value, sources
+        self._value = value
+        self._sources = sources
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _unpickle_value_with_source_code, (TransferredSourceCode(self._sources), self._value)
@@ -256,7 +257,8 @@ def load_plugin_from_reference(reference: str, folder: str, group: str) -> Plugi
             "saved scenario; pass the same object again"
         )
     if not path or not name:
-        path, name = (path or name), ""
+        path = path or name
+        name = ""
     if _is_file_path(path):
         file = os.path.normpath(resolve_path(path, folder))
         return _load_plugin_from_file(reference, path, file, name)

@@ -34,7 +34,8 @@ def find_files_edited_since_import(files: Collection[str]) -> list[str]:
 def _was_module_edited_since_import(module: ModuleType) -> bool:
     try:
         with open(str(module.__file__), "rb") as stream:
-            text, written = stream.read(), int(os.fstat(stream.fileno()).st_mtime)
+            text = stream.read()
+            written = int(os.fstat(stream.fileno()).st_mtime)
     except OSError:
         return False  # deleted, or on another machine, where it was hashed
     spec, before = _first_sources.get(module, (None, None))

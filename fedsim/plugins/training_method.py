@@ -34,7 +34,8 @@ def find_optional_train_arguments(train: Callable[..., object], *, unbound: bool
 
 def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the dataclass that holds the options of a user's local training method (`client.work` in a scenario)."""
-    target, train = plugin_ref.target, getattr(plugin_ref.target, "train", None)
+    target = plugin_ref.target
+    train = getattr(plugin_ref.target, "train", None)
     if inspect.isroutine(target) or not callable(train):
         raise build_invalid_plugin_error(extension_point, plugin_ref)
     signature = inspect.signature(train)

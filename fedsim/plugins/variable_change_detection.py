@@ -74,7 +74,8 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
     attributes of classes in these files are included with the global variables.
     """
     first = getattr(owner if isinstance(owner, FunctionType) else type(owner), "__module__", None)
-    waiting, seen = [first], set()
+    waiting = [first]
+    seen = set()
     while waiting:
         name = waiting.pop()
         if not name or name in seen or is_library_file(file := _get_module_file(name)):
@@ -140,7 +141,8 @@ class _TooLargeToHashError(Exception):
 
 class _SizeLimitedHashWriter:
     def __init__(self) -> None:
-        self.digest, self.size = blake2b(digest_size=16), 0
+        self.digest = blake2b(digest_size=16)
+        self.size = 0
 
     def write(self, data: Any) -> None:
         self.size += len(data)
@@ -157,7 +159,8 @@ class _VariableHashingPickler(pickle.Pickler):
 
     def __init__(self, sink: _SizeLimitedHashWriter, known: Collection[int]) -> None:
         super().__init__(sink, protocol=5)
-        self._ignored_ids, self._torch = known, cast(Any, sys.modules.get("torch"))
+        self._ignored_ids = known
+        self._torch = cast(Any, sys.modules.get("torch"))
         self._checksums: dict[int, tuple[Any, int]] = {}
 
     def reducer_override(self, value: Any) -> Any:

@@ -100,7 +100,8 @@ def _compute_renyi_dp_for_poisson_sampling(order: float, share: float, ratio: fl
 
 def _compute_renyi_dp_for_fixed_cohort(order: float, share: float, ratio: float) -> float:
     """Return the Renyi privacy cost of one round in which a fixed number of clients is sampled without replacement."""
-    below, fraction = int(order), order - int(order)
+    below = int(order)
+    fraction = order - int(order)
     moment = _bound_privacy_loss_for_fixed_cohort(below, share, ratio)
     if fraction:
         moment = (1 - fraction) * moment + fraction * _bound_privacy_loss_for_fixed_cohort(below + 1, share, ratio)
@@ -202,7 +203,8 @@ def find_least_noise(rate: float, multiplier: float, uses: float, budget: float,
     def compute_excess(log_sigma: float) -> float:
         return _search_epsilon(rate, exp(log_sigma) * multiplier, uses, delta) - budget
 
-    low, high = log(MIN_NOISE), log(MAX_NOISE)
+    low = log(MIN_NOISE)
+    high = log(MAX_NOISE)
     if compute_excess(high) > 0:
         return inf
     from scipy.optimize import brentq

@@ -86,7 +86,9 @@ class CentralPrivacy(Privacy):
 
     def before_upload(self, inputs: ClientHookInputs, vectors: Mapping[str, Rows]) -> Mapping[str, Rows]:
         """Clip each update."""
-        deltas, clip, counted = vectors[DELTA].copy(), self.clip, {}
+        deltas = vectors[DELTA].copy()
+        clip = self.clip
+        counted = {}
         if self.adaptive is not None:
             # Clients that train while they are absent get no instructions, and send nothing.
             clip = float(inputs.per_client.get(CLIP, [clip])[0])

@@ -34,7 +34,8 @@ class Mechanisms:
 
     def coarsen(self, most: int = MAX_SAMPLED_MECHANISMS) -> Mechanisms:
         """Round the rates up and the multipliers down until few differ. Epsilon can only grow."""
-        coarse, spacing = self, 2.0**-10
+        coarse = self
+        spacing = 2.0**-10
         while coarse._count_sampled() > most:
             rates = _round_toward(self.rates.max(), self.rates, spacing)
             coarse = replace(

@@ -205,7 +205,8 @@ def _search_noise(compute_at: Callable[[float], float], budget: float, guess: fl
         trial = sqrt(low * high)
         # Epsilon is nearly a power of sigma, so secants of the logarithms need far fewer steps than bisection.
         if 0 < epsilon < inf and len(points) < 12:
-            x, y = log(steps), log(epsilon / budget)
+            x = log(steps)
+            y = log(epsilon / budget)
             slope = (y - points[-1][1]) / (x - points[-1][0]) if points else -2.0
             trial = exp(x - y / min(slope, -0.5))
             points.append((x, y))

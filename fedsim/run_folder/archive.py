@@ -45,7 +45,9 @@ from fedsim.system.files import (
 )
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
-ARCHIVE_FILE, INPUT_INDEX_FILE, INPUTS_FOLDER = "run.zip", "inputs.json", "inputs"
+ARCHIVE_FILE = "run.zip"
+INPUT_INDEX_FILE = "inputs.json"
+INPUTS_FOLDER = "inputs"
 OPTIONAL_FILES = (SCALARS, CLIENT_VALUES, EVENT_LOG, BRANCH_FILE)
 RUN_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, *OPTIONAL_FILES)
 
@@ -98,7 +100,8 @@ def read_newest_run_archive(
 
 def restore_run_files(run: RemoteCheckpointFolder, files: dict[str, bytes], folder: Path) -> None:
     """Create a run's folder from the `files` of its archive, with the input files that this machine lacks."""
-    index, metadata = json.loads(files.pop(INPUT_INDEX_FILE)), json.loads(files[METADATA_FILE])
+    index = json.loads(files.pop(INPUT_INDEX_FILE))
+    metadata = json.loads(files[METADATA_FILE])
     # Relative output paths, such as `metrics.store`, now start in the current working folder.
     metadata |= {"began": [os.getcwd(), str(folder)], "folder": str(folder)}
     overrides: list[tuple[str, Any]] = []

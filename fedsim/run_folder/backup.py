@@ -36,7 +36,8 @@ class RunResultsBackup:
     @classmethod
     def back_up(cls, folder: Path) -> RunResultsBackup | None:
         """Back up the results in a run folder and return the backup. Return None if the folder has no results yet."""
-        summary, kept = read_summary(folder), folder / BACKUP_FOLDER
+        summary = read_summary(folder)
+        kept = folder / BACKUP_FOLDER
         if not summary:
             return None
         summary_bytes = (folder / SUMMARY_FILE).read_bytes()

@@ -38,7 +38,8 @@ def compute_file_checksums(folder: Path) -> dict[str, str]:
 
 def has_rounds_csv_changed(folder: Path, summary: Mapping[str, Any]) -> bool:
     """Return whether rounds.csv has changed since the summary was written."""
-    recorded, rows = _get_checksum(summary, ROUNDS_FILE), folder / ROUNDS_FILE
+    recorded = _get_checksum(summary, ROUNDS_FILE)
+    rows = folder / ROUNDS_FILE
     return recorded is not None and rows.is_file() and hash_file(rows) != recorded
 
 

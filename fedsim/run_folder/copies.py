@@ -30,7 +30,8 @@ from fedsim.system.files import atomic_write, create_folder_atomically, hash_fil
 
 def find_original(folder: Path) -> Path | None:
     """Return another folder with the same run. There is none if this one is the original, or was moved."""
-    metadata, here = RunMetadata.read(folder), Path(os.path.abspath(folder))
+    metadata = RunMetadata.read(folder)
+    here = Path(os.path.abspath(folder))
     candidates = [] if metadata.folder is None else [Path(metadata.folder)]
     # The original may have been moved before it was copied.
     if not candidates or candidates[0].name != here.name:
@@ -58,7 +59,8 @@ def relabel_copy(folder: Path, old_run: str, run: str, store: str) -> None:
 
 def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario, store: str) -> dict[str, Any]:
     """Copy a run under the id `run` and an equivalent `scenario`, and return the copy's summary."""
-    summary, home = read_summary(original), os.path.abspath(folder)
+    summary = read_summary(original)
+    home = os.path.abspath(folder)
     with create_folder_atomically(folder) as copy:
         shutil.copytree(original, copy, dirs_exist_ok=True)
         lines = (copy / SCENARIO_FILE).read_text("utf-8").splitlines(keepends=True)

@@ -58,7 +58,8 @@ def write_run_metadata(
     kernel : the name of the implementation of local training that the run uses on a CPU.
     library : the version of the native library, if that is the kernel.
     """
-    first_format, kernel_rules = RUN_FORMAT.version, KERNEL_RULES
+    first_format = RUN_FORMAT.version
+    kernel_rules = KERNEL_RULES
     with suppress(*METADATA_ERRORS):
         began = RunMetadata.read(folder)
         first_format, kernel_rules = began.first_format, began.kernel_rules
@@ -117,7 +118,8 @@ class RunMetadata:
         OSError, ValueError and others : the file is missing or damaged. Catch the tuple `METADATA_ERRORS` for all.
         """
         metadata = RUN_FORMAT.upgrade(json.loads((folder / METADATA_FILE).read_text(encoding="utf-8")), folder)
-        inputs, frozen = metadata.get("inputs"), metadata.get("frozen_weights")
+        inputs = metadata.get("inputs")
+        frozen = metadata.get("frozen_weights")
         if not isinstance(metadata["scenario"], dict) or not isinstance(metadata["scenario"]["folder"], str):
             raise TypeError(f"`scenario` in {METADATA_FILE} must be a mapping with a `folder`")
         if not isinstance(metadata["scenario"]["memory"], dict):
@@ -181,10 +183,8 @@ class RunMetadata:
             return moved
         now = to_mapping(scenario)
         for key in {file.key for file in self.inputs} & {file.key for file in inputs}:
-            (recorded_section, name), (current_section, _) = (
-                find_parent_container(moved, key),
-                find_parent_container(now, key),
-            )
+            recorded_section, name = find_parent_container(moved, key)
+            current_section, _ = find_parent_container(now, key)
             recorded_section[name] = current_section[name]
         return {**moved, "folder": scenario.folder}
 
@@ -193,7 +193,8 @@ def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInputFile:
     signature = entry["signature"]
     size, changed, touched, inode = signature or (0, 0, 0, 0)
     key = tuple(str(name) for name in entry["key"])
-    path, digest = str(entry["path"]), str(entry["sha256"])
+    path = str(entry["path"])
+    digest = str(entry["sha256"])
     return HashedInputFile(
         key, str(entry["role"]), path, digest, (size, changed, touched, inode) if signature else None
     )

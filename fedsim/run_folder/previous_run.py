@@ -214,7 +214,9 @@ def describe_scenario_differences(before: Mapping[str, Any], after: Mapping[str,
     ['a.b: was 1, now 2']
     """
     for key in sorted({*before, *after}):
-        left, right, full_key = before.get(key), after.get(key), f"{path}.{key}" if path else key
+        left = before.get(key)
+        right = after.get(key)
+        full_key = f"{path}.{key}" if path else key
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield from describe_scenario_differences(left, right, full_key)
         elif left != right and repr(left) != repr(right):  # Comparing `repr` makes NaN equal to NaN.

@@ -194,7 +194,8 @@ def _read_log(folder: Path, summary: Mapping[str, Any], record: RunRecord) -> se
         # A round gets its row just before its event.
         if last in record.values:
             record.values[last] |= short[0].values
-        short, last = [], last - 1
+        short = []
+        last = last - 1
     if damaged:
         record.damage.append(f"line {damaged[0]} of {EVENT_LOG} is damaged")
     elif is_intact is False or (short and record.values and short[-1].round >= record.last_round):
@@ -241,7 +242,8 @@ def describe_start(folder: Path, run: str, summary: Mapping[str, Any]) -> RunSta
     """Describe a run from its settings and its summary, without reading its rounds."""
     settings = read_settings(folder)
     text, written = read_scenario_text(folder)
-    strategy, data = settings.get("strategy"), settings.get("data")
+    strategy = settings.get("strategy")
+    data = settings.get("data")
     return RunStarted(
         run=run,
         name=summary.get("name", settings.get("name", "")),

@@ -192,7 +192,8 @@ def _resolve_relative_input_paths(tree: MappingNode, folder: str, earlier: Mappi
         """Resolve the input paths in one node. Inside `compare:` or `sweep:` (`in_study`), keys can be dotted."""
         if isinstance(node, MappingNode):
             base_entries = overridden.entries if isinstance(overridden, MappingNode) else {}
-            merged, entries = MappingNode({**base_entries, **node.entries}, node.location), {}
+            merged = MappingNode({**base_entries, **node.entries}, node.location)
+            entries = {}
             for name, entry in node.entries.items():
                 kind = find_option_type(annotation, merged, name, folder)
                 if in_study and kind is None:

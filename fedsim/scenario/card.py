@@ -14,7 +14,8 @@ from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, 
 from fedsim.scenario.tuning import Tuning
 
 NonEmptyText = Annotated[str, MinLen(1)]
-BYTES_SENT, BYTES_STORED = "bytes_sent", "bytes_stored"
+BYTES_SENT = "bytes_sent"
+BYTES_STORED = "bytes_stored"
 NOT_READ = "not read"
 MISSING_TARGET_MESSAGE = "needs card.target, the value that the metric has to reach"
 

@@ -202,7 +202,8 @@ def _is_equal(old: Node, new: Node) -> bool:
         if isinstance(old.value, PythonObjectInScenario) and isinstance(new.value, PythonObjectInScenario):
             return old.value.target is new.value.target
         return old.value == new.value
-    before, after = get_children(old), get_children(new)
+    before = get_children(old)
+    after = get_children(new)
     has_same_keys = type(old) is type(new) and before.keys() == after.keys()
     return has_same_keys and all(_is_equal(node, after[name]) for name, node in before.items())
 

@@ -76,7 +76,8 @@ def describe_type(annotation: Any, limits: str = "") -> str:
     >>> describe_type(Annotated[list[Annotated[float, at.Gt(0), at.Le(1)]], at.MinLen(1)])
     'a list of at least 1 value (each a number above 0 and at most 1)'
     """
-    origin, parts = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    parts = get_args(annotation)
     if origin is Annotated:
         return describe_type(parts[0], limits + _describe_value_constraints(parts[0], parts[1:]))
     if origin is Literal:

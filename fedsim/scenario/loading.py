@@ -136,7 +136,8 @@ def load_section(key: str, section: Mapping[str, Any], folder: str, overrides: O
     """Build the config of one section of a stored scenario. No other section's files or plugins are needed."""
     raw = _resolve_python_object_references(read_scenario_from_mapping({key: section}, overrides, folder, {}))
     assert raw.tree is not None
-    entry, report = raw.tree.entries[key], ValidationContext(list(raw.problems), folder=folder)
+    entry = raw.tree.entries[key]
+    report = ValidationContext(list(raw.problems), folder=folder)
     config = validate_yaml_node(
         entry.node, get_config_keys(Scenario)[key].annotation, (key,), entry.key_location, report
     )

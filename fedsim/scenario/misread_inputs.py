@@ -135,7 +135,8 @@ def _describe_world(scenario: Scenario) -> EnvironmentInfo:
     names = None if count is None else predict_client_names(scenario.data, count)
     if count is None or names is None:
         data = scenario.load_data()
-        count, names = data.num_clients, get_client_names(data)
+        count = data.num_clients
+        names = get_client_names(data)
     return EnvironmentInfo(
         scenario.seed, count, lambda: scenario.load_data().label_counts(), scenario.folder, client_names=names
     )

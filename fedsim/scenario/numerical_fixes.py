@@ -70,7 +70,9 @@ def _ignored_owners_of_test_examples(scenario: Scenario) -> bool:
 
 
 def _omitted_discarded_replies(scenario: Scenario) -> bool:
-    devices, faults, server = scenario.devices, scenario.faults, scenario.buffered_server
+    devices = scenario.devices
+    faults = scenario.faults
+    server = scenario.buffered_server
     drops_slow = devices is not None and (devices.deadline_s is not None or devices.invite > 1)
     drops_faulty = faults is not None and bool(faults.message_loss or faults.nan)
     drops_stale = server is not None and server.max_staleness is not None
@@ -78,7 +80,8 @@ def _omitted_discarded_replies(scenario: Scenario) -> bool:
 
 
 def _timed_other_sizes_than_it_counted(scenario: Scenario) -> bool:
-    lora, uplink = find_lora(scenario.model), scenario.uplink
+    lora = find_lora(scenario.model)
+    uplink = scenario.uplink
     has_clock = scenario.devices is not None or scenario.buffered_server is not None
     has_patches = lora is not None and lora.updates_base_weights
     pauses_compressed = lora is not None and lora.method == "rolora" and uplink is not None
@@ -113,7 +116,8 @@ def _averaged_poisoned_buffers(scenario: Scenario) -> bool:
 
 
 def _could_stop_on_unchanged_model(scenario: Scenario) -> bool:
-    stop, devices = scenario.stop, scenario.devices
+    stop = scenario.stop
+    devices = scenario.devices
     if stop is None or (stop.patience is None and stop.metric != "update_norm"):
         return False
     loses_clients = scenario.faults is not None or (devices is not None and devices.deadline_s is not None)
@@ -160,7 +164,8 @@ def _ignored_unequal_work(scenario: Scenario) -> bool:
 
 
 def _invited_too_few(scenario: Scenario) -> bool:
-    config, devices = scenario.effective_participation, scenario.devices
+    config = scenario.effective_participation
+    devices = scenario.devices
     is_grouped = isinstance(config, Groups) and config.select is None and _draws_fixed_numbers(config)
     return is_grouped and devices is not None and devices.invite > 1
 

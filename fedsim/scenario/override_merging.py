@@ -154,7 +154,8 @@ def _keep_options_valid_for_new_kind(
     )
     if old is None or new is None:
         return {}
-    before, after = get_config_keys(old), get_config_keys(new)
+    before = get_config_keys(old)
+    after = get_config_keys(new)
     shared = (
         name
         for name in before

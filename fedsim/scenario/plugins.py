@@ -152,7 +152,8 @@ def explain_plugin_or_out_of_memory_error(scenario: Scenario, error: Exception) 
         too_large = CapacityError(describe_allocation_error())
         too_large.__cause__ = error
         return too_large
-    location, plugins = locate_error_in_user_code(error), find_plugins(scenario)
+    location = locate_error_in_user_code(error)
+    plugins = find_plugins(scenario)
     if not plugins or not location:
         return error
     references = (

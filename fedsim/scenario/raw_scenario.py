@@ -192,7 +192,8 @@ def _keep_options_of_replaced_section(raw: RawScenario, key: str, node: Node) ->
 
 def _get_key_type_and_extension_point(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
     """Return the type annotation of a dotted scenario key, and the kind of plugin that the key names, if any."""
-    tree, (parent, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
+    tree = raw.tree or MappingNode({}, SourceLocation(raw.file))
+    parent, _, last = dotted.rpartition(".")
     parent_values = get_values_allowed_by_annotation(
         get_type_at_dotted_key(tree, raw.folder, parent) if parent else Scenario
     )

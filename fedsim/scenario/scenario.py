@@ -270,7 +270,8 @@ class Scenario:
     @property
     def effective_privacy(self) -> Privacy | None:
         """`privacy`, or the `central` that `client.clip_update`, `server_noise` and `dp_delta` stand for."""
-        rule, clip = self.strategy, self.client.clip_update
+        rule = self.strategy
+        clip = self.client.clip_update
         if self.privacy is None and isinstance(rule, FedAvg) and rule.server_noise and clip is not None:
             return CentralPrivacy(clip=clip, noise=rule.server_noise, delta=rule.dp_delta)
         return self.privacy

@@ -203,7 +203,8 @@ def validate_config(
             problems = list(getattr(config, method)()) if has_check else []
             problems = [] if problems and is_loading_saved_scenario() else problems
     except (ScenarioError, PluginError, ValueError) as error:
-        problems, valid = [("", str(error))], False
+        problems = [("", str(error))]
+        valid = False
     for name, message in problems:
         subpath = tuple(filter(None, name.split(".")))
         report.add_problem(find_yaml_node_or_ancestor(node, subpath).location, (*path, *subpath), message)
@@ -306,7 +307,8 @@ def _suggest_for_unknown_key(
     usual_path = report.usual_key_paths.get(name, "")
     # Many sections have a `name` or a `kind`, so these keys point to none of them.
     is_misplaced = usual_path and usual_path.split(".")[0] not in path and name not in ("name", "kind")
-    misplaced, misspelled = f"; did you mean {usual_path!r}?" if is_misplaced else "", did_you_mean(name, known)
+    misplaced = f"; did you mean {usual_path!r}?" if is_misplaced else ""
+    misspelled = did_you_mean(name, known)
     # A typo can give another section's key of one word, but hardly one of several words.
     guess = (misplaced or misspelled) if "_" in name else (misspelled or misplaced)
     if hint := suggest_synonym(name, known, report.usual_key_paths) or guess:
@@ -506,7 +508,8 @@ def validate_scalar_or_list(value: Any, annotation: Any) -> tuple[Any, list[tupl
     try:
         return build_pydantic_validator(annotation).validate_json(text), []
     except ValidationError as error:
-        errors, chosen = error.errors(include_url=False), annotation
+        errors = error.errors(include_url=False)
+        chosen = annotation
     if isinstance(value, (list, dict)):
         for arm in get_union_members(annotation):
             arm_errors = _collect_validation_errors(text, arm)
@@ -514,7 +517,8 @@ def validate_scalar_or_list(value: Any, annotation: Any) -> tuple[Any, list[tupl
             if arm_errors and _get_validation_error_depth(value, arm_errors) > _get_validation_error_depth(
                 value, errors if chosen is not annotation else []
             ):
-                errors, chosen = arm_errors, arm
+                errors = arm_errors
+                chosen = arm
     return None, _format_pydantic_errors(value, chosen, errors)
 
 
@@ -564,7 +568,8 @@ def _format_pydantic_errors(
     messages: dict[tuple[str, ...], str] = {}
     for error in errors:
         keys = _get_error_key_path(value, error["loc"])
-        given, allowed = value, annotation
+        given = value
+        allowed = annotation
         for key in keys:
             given = given[int(key)] if isinstance(given, list) else given[key]
             allowed = get_container_item_type(allowed, key)

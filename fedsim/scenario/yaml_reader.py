@@ -283,10 +283,12 @@ class _YamlTreeBuilder:
 
     def _report_syntax_error(self, error: yaml.MarkedYAMLError, text: str) -> None:
         problem = str(error.problem or error)
-        mark, start = error.problem_mark, error.context_mark
+        mark = error.problem_mark
+        start = error.context_mark
         # For these errors, the start of the key or quote is more useful than the place where the parser gave up.
         if problem in ("could not find expected ':'", "found unexpected end of stream") and start:
-            mark, start = start, None
+            mark = start
+            start = None
         location = SourceLocation(self.file, mark.line + 1, mark.column + 1) if mark else SourceLocation(self.file)
         if "nesting" in problem:  # Newer parsers have their own depth limit, which they can reach before ours.
             self._report_problem(location, f"values are nested more than {MAX_DEPTH} deep")

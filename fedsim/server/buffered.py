@@ -75,7 +75,8 @@ class BufferedStrategy(RuleStrategy):
 
         The current global model is also stored, for the clients that start training from it.
         """
-        state, step = self.state, self.cursor.move_to_server_step(server_round)
+        state = self.state
+        step = self.cursor.move_to_server_step(server_round)
         assert state is not None, "`initialize_state` must be called first"
         assert state.in_flight is not None
         self._versions = {**state.in_flight.versions, server_round - 1: self._snapshot_global_model(state, step)}
@@ -214,7 +215,8 @@ class BufferedStrategy(RuleStrategy):
         sums = dict(sums)
         size = len(self.state.params) - self.num_buffer_values
         for name, request in self._lag_requests.items():
-            current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)
+            current = self._versions[invited.round - 1].params[:size].astype(np.float64)
+            sums[name] = np.zeros(size)
             for position in self._find_arrived_update_indices(invited, replies):
                 start = self._versions[invited.round - 1 - int(invited.staleness[position])].params[:size]
                 sums[name] += request.fresh[position] * (start - current)
@@ -225,7 +227,8 @@ class BufferedStrategy(RuleStrategy):
 
         Past versions of the global model are dropped once no client is training from them.
         """
-        outcome, step = super().step(server_round, replies), self.cursor.move_to_server_step(server_round)
+        outcome = super().step(server_round, replies)
+        step = self.cursor.move_to_server_step(server_round)
         assert self.state is not None, "`step` sets the state"
         slots = {number: slot for number, slot in self._slots.items() if number in self.cursor.in_flight}
         self._versions = {

@@ -59,7 +59,8 @@ class ClusterState(VariableSizeState):
         """Return a state with the checkpoint's clusters and their clients, into which `arrays` can be loaded."""
         # A checkpoint stores the state of cluster k under the name `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
-        cluster_of, params = arrays["of"], self.server_states[0].params
+        cluster_of = arrays["of"]
+        params = self.server_states[0].params
         states = (
             self.strategy.create_strategy_for_cluster(np.flatnonzero(cluster_of == model)).initialize_state(params)
             for model in range(count)
@@ -107,12 +108,13 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         compute_losses: Callable[[Parameters, Ids], Vector],
     ) -> None:
         self._compute_losses = compute_losses
-        self.rule, self.population, self.participation, self.num_nodes = rule, population, participation, num_nodes
-        self._create_strategy, self._create_initial_model, self._projection = (
-            create_strategy,
-            create_initial_model,
-            projection,
-        )
+        self.rule = rule
+        self.population = population
+        self.participation = participation
+        self.num_nodes = num_nodes
+        self._create_strategy = create_strategy
+        self._create_initial_model = create_initial_model
+        self._projection = projection
         self._clusters: list[_ClientClusterRoundState] = []
         self._round_state: ClusterState | None = None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
@@ -147,7 +149,8 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         self, state: ServerState, name_tensors: Callable[[Parameters], dict[str, Any]]
     ) -> tuple[dict[str, Any], Parameters]:
         """Add each cluster's model, and the cluster of each client, to the mean model."""
-        arrays, models = name_tensors(state.params), self.list_models(state)
+        arrays = name_tensors(state.params)
+        models = self.list_models(state)
         if len(models) == 1:
             return arrays, state.params
         cluster_of = np.zeros(self.population.num_clients, np.int64)
@@ -206,7 +209,9 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
             clusters = replace(clusters, clustering=clustering)
             if placement is not None:
                 clusters = self._reassign_clients(clusters, placement, server_round, nodes)
-        self._round_state, self._cohort, self._clusters = clusters, cohort, []
+        self._round_state = clusters
+        self._cohort = cohort
+        self._clusters = []
         messages: list[Message] = []
         for model, cluster_state in enumerate(clusters.server_states):
             members = np.flatnonzero(clusters.cluster_of == model)
@@ -325,14 +330,18 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Update each cluster's model. The replies must be in the order of the messages that they answer."""
         assert self._round_state is not None, "`configure_train` must be called first"
-        remaining, results, states = list(replies), [], list(self._round_state.server_states)
+        remaining = list(replies)
+        results = []
+        states = list(self._round_state.server_states)
         assert len(remaining) == sum(cluster.messages for cluster in self._clusters), "every message has its reply"
         for cluster in self._clusters:
-            cluster_messages, remaining = remaining[: cluster.messages], remaining[cluster.messages :]
+            cluster_messages = remaining[: cluster.messages]
+            remaining = remaining[cluster.messages :]
             results.append(cluster.strategy.step(server_round, cluster_messages))
             assert cluster.strategy.state is not None, "`step` sets the state"
             states[cluster.model] = cluster.strategy.state
-        before, clusters = self._round_state, replace(self._round_state, server_states=tuple(states))
+        before = self._round_state
+        clusters = replace(self._round_state, server_states=tuple(states))
         self.state = self._average_cluster_models_into_state(clusters)
         vectors = {"cluster": clusters.cluster_of, **self.rule.get_cluster_plot_data(clusters.clustering)}
         if "cluster_leaves" in vectors:

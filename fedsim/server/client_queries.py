@@ -38,7 +38,8 @@ class RunningClients:
     questions: list[Question] = field(default_factory=list)
 
     def predict_durations(self) -> Vector | None:
-        clock, everyone = self.environment.clock, np.arange(len(self.num_examples))
+        clock = self.environment.clock
+        everyone = np.arange(len(self.num_examples))
         if clock is None:
             return None
         sizes = self.environment.account.predict_bytes(self.round, everyone)
@@ -65,7 +66,8 @@ class RunningClients:
     def ask_norms(self, clients: Ids) -> Vector:
         if not isinstance(self.strategy, RuleStrategy) or not getattr(self.strategy.rule, "sampled_sums", ()):
             raise ValueError("ask_norms needs a rule that divides by the clients' chances; set knows_chances = True")
-        asked, terms = self._sort_available(clients), _MeasureTerms()
+        asked = self._sort_available(clients)
+        terms = _MeasureTerms()
         trial = copy(self.strategy)
         trial.participation = lambda round: asked
         trial.steps = (*trial.steps, terms)
@@ -112,7 +114,8 @@ class _MeasureTerms(AggregationStep):
 def _sum_coefficients(round: ServerRound) -> tuple[Vector, Vector]:
     """Return the factors on delta_i and h_i by which the update changes if client i sends."""
     clients = round.invited.clients
-    fresh, stale = np.zeros(len(clients)), np.zeros(len(clients))
+    fresh = np.zeros(len(clients))
+    stale = np.zeros(len(clients))
     for name in getattr(round.rule, "sampled_sums", ()):
         request = round.requests[name]
         assert isinstance(request, LinearSum), "`sampled_sums` names weighted sums"

@@ -52,7 +52,8 @@ class FlowerBuiltinStrategy(ServerStrategy):
     ) -> None:
         self._limit_steps = limit_steps
         logging.getLogger("flwr").setLevel(logging.WARNING)
-        self.config, self.name = config, config.flower
+        self.config = config
+        self.name = config.flower
         self.flower_strategy: Any = builtin.build_strategy(config)
         sampler: Any = getattr(self.flower_strategy, builtin.INNER, self.flower_strategy)
         self.min_clients = max(1, sampler.min_train_nodes, sampler.min_available_nodes)
@@ -120,7 +121,8 @@ class FlowerBuiltinStrategy(ServerStrategy):
         received = [
             self._convert_flower_reply(server_round, message, before[: self.layout.size]) for message in ordered
         ]
-        averaged, metrics = (None, None)
+        averaged = None
+        metrics = None
         if ordered:
             try:
                 with _seed_global_generators(self.seed, server_round):
@@ -161,7 +163,8 @@ class FlowerBuiltinStrategy(ServerStrategy):
         delta = self.layout.flatten(local).astype(np.float64) - before
         client = message.metadata.src_node_id - self._first_node_id
         metrics = content.metric_records[METRICS]
-        examples, loss = float(np.sum(metrics["num-examples"])), float(np.sum(metrics["train_loss"]))
+        examples = float(np.sum(metrics["num-examples"]))
+        loss = float(np.sum(metrics["train_loss"]))
         statistics = {"clients": 1.0, "examples": examples, "loss": loss, "delta_square": float(delta @ delta)}
         return Reply(client, round, np.array([client]), {"delta": delta}, statistics)
 

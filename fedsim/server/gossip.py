@@ -167,7 +167,8 @@ class GossipStrategy(Strategy):
         """Build the messages that tell each client which neighbors' models to average, and with which weights."""
         current = self._get_round_in_progress(server_round)
         assert current.cohort is not None
-        trained, earlier = current.cohort.clients, current.plan.state.pending
+        trained = current.cohort.clients
+        earlier = current.plan.state.pending
         current.state, exchange = plan_merge(
             self.rule, current.plan, self.environment_info, trained, self.client_weights
         )
@@ -179,7 +180,8 @@ class GossipStrategy(Strategy):
             current.state = replace(current.state, pending=pending)
         waiting = earlier.concatenate(delayed)
         connected = np.union1d(exchange.live.senders, exchange.live.receivers)
-        count, contents = self.num_nodes, {}
+        count = self.num_nodes
+        contents = {}
         for node in np.unique(np.concatenate([trained, exchange.rows.clients, waiting.receivers]) % count).tolist():
             rows = exchange.rows.select_rows(exchange.rows.clients % count == node)
             is_mine = waiting.receivers % count == node

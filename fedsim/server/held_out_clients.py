@@ -49,7 +49,8 @@ def renumber_cohort(cohort: Cohort, population: Population) -> Cohort:
     if population.held_out is None:
         return cohort
     # A held-out id occurs only in trial calls, where any client will do.
-    renumber, draw = population.training_clients[:-1].searchsorted, cohort.draw
+    renumber = population.training_clients[:-1].searchsorted
+    draw = cohort.draw
     if draw is not None:
         draw = replace(draw, clients=renumber(draw.clients), skipped=renumber(draw.skipped))
     return replace(cohort, clients=renumber(cohort.clients), draw=draw)

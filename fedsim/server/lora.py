@@ -154,13 +154,18 @@ class LoraServer(AggregationStep):
 
     def _combine_factors(self, round: ServerRound, method: CombiningMethod, deltas: Vector) -> None:
         """Replace the factors that the rule has averaged by those of the method."""
-        adapters, lora, layout = self.adapters, self.adapters.lora, self.adapters.layout
-        error, product, patch_rank = 0.0, 0.0, 0
+        adapters = self.adapters
+        lora = self.adapters.lora
+        layout = self.adapters.layout
+        error = 0.0
+        product = 0.0
+        patch_rank = 0
         # The loop reports divergence, which the rule's own update shows.
         if len(deltas) and np.isfinite(deltas).all():
             assert round.coefficients is not None, "the rule is FedAvg"
             weights = round.rate * round.coefficients.fresh
-            seed, clients = round.population.seed, round.client_ids[round.cohort.clients]
+            seed = round.population.seed
+            clients = round.client_ids[round.cohort.clients]
             ranks = lora.get_client_ranks(clients, round.population.num_clients)
             starts = round.before.params[: layout.size]
             if method.restarts:

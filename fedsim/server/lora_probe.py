@@ -75,8 +75,11 @@ class LoraUpdateDistanceMeasure:
         The squared distance from the samples' mean to `target`, and the squared distance from each sample to that mean.
         """
         mean = updates.mean(axis=0)
-        deviations, others, scale = updates - mean, self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
-        distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
+        deviations = updates - mean
+        others = self.adapters.non_lora_parameter_mask
+        scale = self.adapters.lora.scale
+        distance = float(((mean - target)[others] ** 2).sum())
+        squares = (deviations[:, others] ** 2).sum(axis=1)
         for b, a, d_b, d_a, offset in self._iterate_factors_and_bias_per_layer(mean, deviations, target):
             covariance = self.rate / len(updates) * sum_matrix_products(d_b, d_a)
             left, right = _factorize_weight_changes(b, a, d_b, d_a, self.rate)
@@ -94,7 +97,9 @@ class LoraUpdateDistanceMeasure:
         update. So the update is mean + sum_i (X_i - p_i) contributions_i, where `mean` is its expectation. The bias is
         measured from `target`, the update under full participation.
         """
-        q, others, scale = p * (1 - p), self.adapters.non_lora_parameter_mask, self.adapters.lora.scale
+        q = p * (1 - p)
+        others = self.adapters.non_lora_parameter_mask
+        scale = self.adapters.lora.scale
         bias = float(((mean - target)[others] ** 2).sum())
         variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
         for b, a, u_b, u_a, offset in self._iterate_factors_and_bias_per_layer(mean, contributions, target):

@@ -69,7 +69,8 @@ class RescaleStoredUpdates(AggregationStep):
 
     def after_rule(self, round: ServerRound) -> None:
         """Record when the new updates were made, and correct their mean."""
-        state, cohort = round.state, round.cohort
+        state = round.state
+        cohort = round.cohort
         if state.stored_in_round is None:
             return
         stored_in_round = record_training_rounds(state.stored_in_round, cohort)

@@ -32,7 +32,9 @@ def update_model(
     layout : the model's tensors and buffers; None for a plain vector without buffers.
     """
     size = len(state.params) - (0 if layout is None else layout.buffers.size)
-    params, buffers, optimizer = state.params[:size], state.params[size:], state.optimizer
+    params = state.params[:size]
+    buffers = state.params[size:]
+    optimizer = state.optimizer
     if rule.server_optimizer is not None:
         update, server = copy_value_if_passed_to_plugin(
             rule.server_optimizer, (update, ServerStepInfo(round, params, rate, layout))

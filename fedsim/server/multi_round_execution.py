@@ -43,9 +43,11 @@ def run_rounds_on_worker(node: Node, strategy: RuleStrategy, first: int, last: i
 
     Return the replies of each round. The main process aggregates them afterward, as if they had just arrived.
     """
-    nodes, results = {node.index: node}, []
+    nodes = {node.index: node}
+    results = []
     for round in range(first, last + 1):
-        start, replies = perf_counter(), []
+        start = perf_counter()
+        replies = []
         for index, task in strategy.build_node_training_tasks(round).items():
             # The walk may reach a client of any node, so other nodes are created on demand.
             nodes[index] = nodes.get(index) or node.create_node_sharing_trainer(index)
@@ -65,7 +67,9 @@ class MultiRoundBackend(NodeGrid):
 
     def __init__(self, hosts: WorkerPoolGrid, strategy: RuleStrategy, rounds: int, size: int) -> None:
         super().__init__(hosts.num_nodes, hosts.notice)
-        self._hosts, self._strategy, self._rounds = hosts, strategy, rounds
+        self._hosts = hosts
+        self._strategy = strategy
+        self._rounds = rounds
         self._max_block_rounds = max(
             1, min(MAX_BLOCK_ROUNDS, MAX_BLOCK_BYTES // (8 * size))
         )  # Each reply has a float64 sum.

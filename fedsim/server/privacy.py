@@ -48,7 +48,8 @@ def compute_coefficients(rule: Rule, population: Population) -> Vector:
 
 def build_noise_step(scenario: Scenario, population: Population, process: ParticipationProcess) -> AddNoise | None:
     """Return the server's step for `central`, or None."""
-    central, rule = scenario.effective_privacy, scenario.strategy.rule
+    central = scenario.effective_privacy
+    rule = scenario.strategy.rule
     if not isinstance(central, CentralPrivacy):
         return None
     is_average = is_weighted_average(rule)
@@ -113,7 +114,8 @@ def build_ledger(
     coefficients = compute_coefficients(scenario.strategy.rule, population)
     # Less noise than a client really has can only overstate its epsilon.
     multipliers = privacy.noise / np.maximum(coefficients / coefficients.max(), 1 / MAX_NOISE)
-    uses, p = (coefficients > 0).astype(np.int64), process.probabilities
+    uses = (coefficients > 0).astype(np.int64)
+    p = process.probabilities
     sampling = find_secret_sampling(scenario)
     description["amplified"] = sampling is not None
     if sampling is None or p is None:

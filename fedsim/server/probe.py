@@ -153,7 +153,8 @@ def _get_rule_option_default(option: Field[Any]) -> Any:
 
 
 def _build_rule_option_variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
-    hints, forms = get_type_hints(rule), rule.variant_options
+    hints = get_type_hints(rule)
+    forms = rule.variant_options
     variants = {} if any(option in numbers for option in forms) else {name: rule()}
     for option in forms:
         choices = get_args(hints[option]) if get_origin(hints[option]) is Literal else ()
@@ -317,7 +318,8 @@ def compute_exact_bias_and_variance(
     distances : measures the distances between updates.
     """
     count = len(p)
-    with_all, with_none = get_coefficients(np.arange(count)), get_coefficients(np.zeros(0, np.int64))
+    with_all = get_coefficients(np.arange(count))
+    with_none = get_coefficients(np.zeros(0, np.int64))
     zeros = np.zeros(count)
     c = with_all.fresh
     s = zeros if with_none.stale is None else with_none.stale
@@ -374,12 +376,14 @@ class BiasVarianceProbe:
         simulator: ParticipationSimulator | None = None,
     ) -> None:
         assert scenario.probe is not None
-        self.interval, self.num_draws = scenario.probe.every, scenario.probe.draws
+        self.interval = scenario.probe.every
+        self.num_draws = scenario.probe.draws
         self.rule: Rule = renumber_options(replace(scenario.strategy, server_optimizer=None), population)
         # Like a rule, the probe numbers only the clients that train.
         self.population = population.select_clients(population.training_clients)
         self._run_population = population
-        self.projection, self.num_parameters = RandomProjection(info.seed, size), size
+        self.projection = RandomProjection(info.seed, size)
+        self.num_parameters = size
         self.adapters = adapters if adapters is not None and adapters.layer_names else None
         self._unprojected = RandomProjection(info.seed, size, exact=True)
         self.noise = privacy.build_server_noise(scenario, population)
@@ -496,7 +500,8 @@ class BiasVarianceProbe:
         """
         assert state.in_flight is not None, "only a buffered server has delays"
         buffer = renumber_cohort(buffer, self._run_population)
-        error, shared = np.zeros(self.projection.width), (buffer.round, state.rule, state.correction, self.projection)
+        error = np.zeros(self.projection.width)
+        shared = (buffer.round, state.rule, state.correction, self.projection)
         for tau in sorted(set(buffer.staleness.tolist()) - {0}):
             clients, repeats = np.unique(buffer.clients[buffer.staleness == tau], return_counts=True)
             models = state.in_flight.versions[buffer.round - 1 - tau].params, state.params
@@ -542,7 +547,8 @@ class BiasVarianceProbe:
                     advice = "the probe calls a linear rule with unit vectors; if it is not linear, set linear = False"
                     raise PluginError(f"{error}; {advice}", error.details) from error
 
-            exact, noise = None, self.noise if tag == OWN_STRATEGY_TAG else None
+            exact = None
+            noise = self.noise if tag == OWN_STRATEGY_TAG else None
             if is_linear and self.independent_probabilities is not None and (noise is None or distances is EUCLIDEAN):
                 exact = compute_exact_bias_and_variance(
                     get_coefficients, self.independent_probabilities, fresh, stale, target, distances
@@ -632,14 +638,18 @@ class BiasVarianceProbe:
         """
         clients = np.arange(self.population.num_clients) if clients is None else clients
         run_ids = self._run_population.training_clients[clients]
-        count, ids = len(clients), dict(group_clients_by_node(run_ids, grid.num_nodes))
-        cohort, correction = Cohort(round, clients), self.rule.get_correction()
+        count = len(clients)
+        ids = dict(group_clients_by_node(run_ids, grid.num_nodes))
+        cohort = Cohort(round, clients)
+        correction = self.rule.get_correction()
         order = self.rule.build_instructions(rule_state, cohort)
         if correction is not None:
             order = order.merge(correction.build_instructions(correction_state, cohort))
         arguments = {node: (params, run_ids[ids[node]], round, sketch, order.select_clients(ids[node])) for node in ids}
         parts = grid.call_nodes("project_updates_for_probe", arguments)
-        fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
+        fresh = np.empty((count, sketch.width))
+        stale = np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():
-            fresh[ids[node]], stale[ids[node]] = deltas, memories
+            fresh[ids[node]] = deltas
+            stale[ids[node]] = memories
         return fresh, stale

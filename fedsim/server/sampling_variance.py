@@ -41,7 +41,8 @@ from fedsim.server.steps import AggregationStep, ServerRound
 from fedsim.server.stratified_variance import DrawnStratum, list_drawn_strata
 
 SQUARES, TOTAL, TILTED = (f"{SAMPLING_VARIANCE} {part}" for part in ("squares", "total", "tilted"))
-TILTED_SQUARES, SIZES = f"{TILTED} squares", f"{SAMPLING_VARIANCE} sizes"
+TILTED_SQUARES = f"{TILTED} squares"
+SIZES = f"{SAMPLING_VARIANCE} sizes"
 UNCOUNTED = "uncounted rounds"
 
 
@@ -136,7 +137,9 @@ class EstimateSamplingVariance(AggregationStep):
         round.notes[SAMPLING_VARIANCE] = asked
 
     def _weigh_clients(self, round: ServerRound, terms: UpdateTerms) -> _Asked:
-        c, p, is_mean = terms.participants.fresh, self._get_probabilities(round), self.form == "mean"
+        c = terms.participants.fresh
+        p = self._get_probabilities(round)
+        is_mean = self.form == "mean"
         leverage = _compute_leverage(c) if is_mean and self.behaviors.jackknifes_sampling_variance else None
         absence = 1.0 - p if leverage is None else (1.0 - p) * leverage
         if not self.design.strata or self.design.common_stratum is not None:
@@ -187,12 +190,14 @@ class EstimateSamplingVariance(AggregationStep):
         asked: _Asked | None = round.notes.get(SAMPLING_VARIANCE)
         if asked is None or round.coefficients is None:
             return None
-        c, absence = asked.terms.participants.fresh, asked.absence
+        c = asked.terms.participants.fresh
+        absence = asked.absence
         correction = 1.0
         replied: Ids | slice = slice(None)
         if size < len(c):
             replied = round.invited.clients.searchsorted(round.cohort.clients)
-            c, absence = c[replied], absence[replied]
+            c = c[replied]
+            absence = absence[replied]
             if asked.leverage is not None:
                 correction = _correct_for_failures(c, absence, asked.leverage[replied])
         # The weights of a mean grow if an invited client fails.
@@ -254,7 +259,8 @@ def _compute_selection_term(round: ServerRound, absence: Vector) -> float:
         return 0.0
     rounds, sizes, squared_sizes = (round.state.steps or {})[SIZES].tolist()
     size_variance = (squared_sizes - sizes * sizes / rounds) / max(1, rounds - 1)
-    total, tilted = float(absence.sum()), round.step_sums[TILTED]
+    total = float(absence.sum())
+    tilted = round.step_sums[TILTED]
     k = (total - size_variance) / (total * total - compute_dot(absence, absence))
     return float(k * (compute_dot(tilted, tilted) - round.step_sums[TILTED_SQUARES][0]))
 

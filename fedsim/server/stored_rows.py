@@ -61,7 +61,8 @@ class ReadStoredRows(AggregationStep):
 
     def before_rule(self, round: ServerRound) -> None:
         """Give the rule the rows, at this round's learning rate."""
-        training, scales = round.population.training_clients, round.stored_scales
+        training = round.population.training_clients
+        scales = round.stored_scales
         if scales is not None:
             scales = scales.copy()
             scales[round.cohort.clients] = 1.0

@@ -179,7 +179,8 @@ class RuleStrategy(ServerStrategy):
         if self.state is None:
             self.initialize_state(arrays[flower_records.PARAMS].numpy())
         tasks = self.build_node_training_tasks(server_round)
-        model, node_ids = self._build_global_model_array_record(arrays, tasks), sorted(grid.get_node_ids())
+        model = self._build_global_model_array_record(arrays, tasks)
+        node_ids = sorted(grid.get_node_ids())
         return [
             Message(
                 flower_records.encode_task(task, model),
@@ -342,7 +343,8 @@ class RuleStrategy(ServerStrategy):
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Add up the nodes' replies in a fixed order, apply the aggregation rule, and update the global model."""
-        round, plan = self._round, self._plan
+        round = self._round
+        plan = self._plan
         assert round is not None
         assert plan is not None
         assert round.number == server_round, "`step` must follow `choose_participants` of the same round"
@@ -457,7 +459,8 @@ def _run_checked_rule_step(
     """
     if not isinstance(rule, PluginConfig):
         return rule.step(state, cohort, sums)
-    before, where = _compute_rule_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
+    before = _compute_rule_state_checksums(state)
+    where = f"{rule.plugin_ref.text}: {rule.plugin_ref.location}: step"
     result = rule.step(state, cohort, copy_value_if_passed_to_plugin(rule, sums))
     update = result[1]
     if _compute_rule_state_checksums(state) != before:

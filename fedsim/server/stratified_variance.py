@@ -56,7 +56,9 @@ class DrawnStratum:
 
     def compute_mean_term(self, sums: Sums, mean: Vector, c: Vector, replied: Ids | slice) -> float:
         """Return sum_i w_i (||e_i - T / n||^2 - ||e_i||^2), with the participants' c_i for h_i. `mean` is z."""
-        is_member, weights, n = self.is_member[replied], self.weights[replied], self.stratum.size
+        is_member = self.is_member[replied]
+        weights = self.weights[replied]
+        n = self.stratum.size
         total = sums[self.name] - c[is_member].sum() * mean
         square = compute_dot(total, total)
         weighted = sums.get(f"{self.name} weighted")
@@ -72,7 +74,8 @@ def list_drawn_strata(design: SamplingDesign, invited: Ids, c: Vector, *, is_mea
     """Yield the strata of the invited clients, whose coefficients are `c`."""
     labels = design.labels[invited]
     for label in np.unique(labels[labels != INDEPENDENT]).tolist():
-        stratum, is_member = design.strata[label], labels == label
+        stratum = design.strata[label]
+        is_member = labels == label
         weights = np.zeros(len(c))
         absent_weight = 0.0
         if is_mean:

@@ -16,7 +16,8 @@ from fedsim.privacy.noise import draw_server_noise
 from fedsim.server.base import ServerState
 from fedsim.server.steps import AggregationStep, ServerRound
 
-STATE, SUM = "privacy", "update"
+STATE = "privacy"
+SUM = "update"
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,7 +79,8 @@ class AddNoise(AggregationStep):
         return self.privacy.clip if self.privacy.adaptive is None else float(_get_state(round.state)["clip"])
 
     def _draw_noise(self, round: ServerRound, size: int) -> Vector:
-        noise, sigma = draw_server_noise(self.seed, round.number, size), self.privacy.noise
+        noise = draw_server_noise(self.seed, round.number, size)
+        sigma = self.privacy.noise
         if self.privacy.bands > 1:
             earlier = _get_state(round.state)["noises"]
             for weight, vector in zip(self.privacy.band_weights[1:], earlier, strict=False):

@@ -66,7 +66,8 @@ def _describe(design: SamplingDesign, population: Population) -> str:
 
 def guess_design(population: Population, participation: Participation | None) -> SamplingDesign:
     """Return a stand-in for a design that nobody declared. Without `participation`, the rates count as unknown."""
-    p, count = population.probabilities, population.num_clients
+    p = population.probabilities
+    count = population.num_clients
     design = replace(declare_observed_rates(count), limit=_find_size_limit(participation))
     if p is None or participation is None:
         return design

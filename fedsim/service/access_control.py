@@ -188,10 +188,9 @@ class AccessMiddleware:
         with suppress(_RequestRejectedError):
             await self._app(scope, receive_with_limits, send_with_headers)
         if refusal is not None and not response_started:
-            error_response, refusal = (
-                refusal,
-                None,
-            )  # Clear it first, or `send_with_headers` would discard this response too.
+            # Clear it first, or `send_with_headers` would discard this response too.
+            error_response = refusal
+            refusal = None
             await error_response(scope, receive, send_with_headers)
 
     def _check_request(self, scope: Scope, headers: Headers, token: Token | None) -> Response | None:

@@ -80,7 +80,8 @@ class ServiceState:
 
     def find_compared(self, runs: list[str]) -> tuple[Store, list[str]]:
         """Return the database that has all these runs, and their ids in order, once each."""
-        store, ids = self.find_store(*runs), [*dict.fromkeys(runs)]
+        store = self.find_store(*runs)
+        ids = [*dict.fromkeys(runs)]
         if any("\0" in run or not queries.read_run_status(store, run) for run in ids):
             raise HTTPException(404, _NO_RUN)
         return store, ids
@@ -464,7 +465,8 @@ def _stream_csv(store: Store, run: str) -> Iterator[str]:
     for metric in queries.list_metric_names(store, run):
         parts = queries.read_metric_curves(store, {(run, metric): -1})
         for rounds, values in parts.values():
-            run_cell, metric_cell = escape_spreadsheet_formula(run), escape_spreadsheet_formula(metric)
+            run_cell = escape_spreadsheet_formula(run)
+            metric_cell = escape_spreadsheet_formula(metric)
             names = [run_cell] * len(rounds), rounds.tolist(), [metric_cell] * len(rounds), map(repr, values.tolist())
             writer.writerows(zip(*names, strict=True))
         yield text.getvalue()

@@ -79,7 +79,8 @@ def build_initial_run_page_data(store: Store, run: str, points: int) -> tuple[di
     of a round.
     """
     metrics = select_dashboard_metrics(store, run)
-    curves, phases = {}, {}
+    curves = {}
+    phases = {}
     for row in store.runs([run]):
         phases = read_means(store, row, PHASE_METRICS)
         for name, metric in metrics.items():

@@ -21,7 +21,8 @@ from fedsim.store.database import Store
 def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[str] = ()) -> dict[str, Any]:
     """Return a run's latest numbers and its charts: those of `metrics`, or else those that declare one."""
     results = read_results(store, [run])
-    runs, (method,) = results.runs, results.methods.values()
+    runs = results.runs
+    (method,) = results.methods.values()
     shown = select_dashboard_metrics(store, run)
     valid = [name for name in runs.metrics if runs.runs[0].choose_metric(name, any_data=True) == name]
     quantities = {

@@ -58,14 +58,16 @@ def build_comparison_data(
     `band` is `ci`, `sd`, `range`, `none`, or `auto` for the default of figures.
     """
     results = read_results(store, ids)
-    run_set, band = results.runs, resolve_band(results, band)
+    run_set = results.runs
+    band = resolve_band(results, band)
     chart = plot_metric(results, metric, {label: results.compute_band(metric, label, band) for label in results.groups})
 
     def locate(seeds: Iterable[RecordedRun], curve: dict[str, Any]) -> dict[str, Any]:
         x = locate_rounds(run_set, seeds, AXES[axis][1], np.array(curve["round"]))
         return {"round": curve["round"], "x": to_json_list(x)} | curve
 
-    curves, bands = [], []
+    curves = []
+    bands = []
     for label, method in results.methods.items():
         for run in results.groups[label]:
             if series := results.read_drawn_curve(run, metric):
@@ -76,11 +78,14 @@ def build_comparison_data(
         about["runs"] = [run.row.run for run in results.groups[label]]
         mean = locate(results.drawn[label].values(), render_curve(chart.curves[label], points))
         bands.append(about | mean | {"title": method.name, "style": method.style})
-    averaged, percent = results.describe_averaging(metric), is_shown_in_percent(run_set, metric)
+    averaged = results.describe_averaging(metric)
+    percent = is_shown_in_percent(run_set, metric)
     paired = results.compare(metric, "mean" if averaged else "final") if results.groups else Paired({}, "")
-    table, texts = [], []
+    table = []
+    texts = []
     for label, value in paired.intervals.items():
-        intervals, row = {"value": value}, {"label": label, "value": _serialize(value)}
+        intervals = {"value": value}
+        row = {"label": label, "value": _serialize(value)}
         if (difference := paired.differences.get(label)) and (results.is_tested(metric) or not averaged):
             intervals["difference"] = difference
             row["difference"] = _serialize(difference, p_holm=paired.p_holm[label]) | {

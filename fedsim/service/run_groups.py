@@ -95,7 +95,8 @@ class RunList:
     """The rows of one view."""
 
     def __init__(self, store: Store, view: ListView, stored: Sequence[RecordedRun], tags: str) -> None:
-        self._store, self._view = store, view
+        self._store = store
+        self._view = view
         self._tags: dict[str, dict[str, str]] = json.loads(tags)
         known = {run.row.run: run for run in stored}
         if any(vars(view.search).values()):
@@ -138,11 +139,13 @@ class RunList:
 
     @cached_property
     def _rows(self) -> list[Runs]:
-        rows, view = self._repeats, self._view
+        rows = self._repeats
+        view = self._view
         if view.by:
             ordered = (run for runs in rows for run in runs)
             rows = _split(ordered, lambda run: tuple(self._get_value(run, key) for key in view.by))
-        column, is_descending = view.sort.removeprefix("-"), view.sort.startswith("-")
+        column = view.sort.removeprefix("-")
+        is_descending = view.sort.startswith("-")
         if column.startswith(METRIC_PREFIX):
             means = [cell["mean"] for cell in self._summarize(rows, column.removeprefix(METRIC_PREFIX))]
             signed = np.array(means, np.float64) * (-1 if is_descending else 1)
@@ -314,7 +317,9 @@ class RunList:
 
     def to_json(self) -> dict[str, Any]:
         """Return a page of rows, and the settings and metrics that a view can choose from."""
-        sources, page, columns = self._metric_sources, self._page, self._columns
+        sources = self._metric_sources
+        page = self._page
+        columns = self._columns
         rows = [self._describe_row(runs) for runs in page]
         titles = []
         for column in columns:

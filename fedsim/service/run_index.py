@@ -64,7 +64,8 @@ class RunIndex:
     """
 
     def __init__(self, store: Store, trials: str = "") -> None:
-        self.store, self.trials = store, trials
+        self.store = store
+        self.trials = trials
         self._runs: dict[str, RecordedRun] = {}
         self._lock = threading.Lock()
 

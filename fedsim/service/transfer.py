@@ -195,7 +195,8 @@ def _add_export_routes(router: APIRouter, state: ServiceState) -> None:
             sent = {*connection.scalars(query)} if has_senders else set()
         for row in rows:
             if not row["plan"] and row["run"] not in sent and (plan := find_plan(Path(row["folder"]).parent)):
-                row["plan"], texts[plan.hash] = plan.hash, plan.text
+                row["plan"] = plan.hash
+                texts[plan.hash] = plan.text
         return _respond({"runs": rows, "plans": texts})
 
     @router.get("/runs/{run}/export", responses=NOT_FOUND_ERROR)
@@ -222,7 +223,8 @@ def _add_export_routes(router: APIRouter, state: ServiceState) -> None:
 
 
 def _describe_runs(store: Store, rows: Sequence[RunRow]) -> list[dict[str, Any]]:
-    notes, hashes = tags.read_tags(store, [row.run for row in rows]), plans.find_plan_hashes(store, rows)
+    notes = tags.read_tags(store, [row.run for row in rows])
+    hashes = plans.find_plan_hashes(store, rows)
     trials = {row.run for row in rows if is_known_study(store, get_tuned_folder(row.folder))}
     return [
         to_json_types(vars(row))

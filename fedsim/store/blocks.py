@@ -59,7 +59,8 @@ class Blocks(NamedTuple):
 
 def update_blocks(connection: Connection, written: Collection[tuple[str, str, int]]) -> None:
     """Store the blocks of the (run, metric, round) that were just written, if their runs have passed them."""
-    runs, stored = schema.runs.c, schema.blocks.c
+    runs = schema.runs.c
+    stored = schema.blocks.c
     query = select(runs.run, runs.round).where(runs.run.in_({run for run, _, _ in written}), runs.round >= BLOCK - 1)
     passed = {run: (round + 1) // BLOCK for run, round in connection.execute(query)}
     touched: dict[tuple[str, int], set[str]] = {}

@@ -76,7 +76,8 @@ class Store:
         sqlalchemy.exc.DBAPIError : the database is unreachable or locked, or the file is not a database.
         """
         self.url = address if isinstance(address, URL) else parse_store_address(address)
-        self._create, self._file = create, get_sqlite_file(self.url)
+        self._create = create
+        self._file = get_sqlite_file(self.url)
         if create and self._file is not None:
             self._file.parent.mkdir(parents=True, exist_ok=True)  # the engine's settings depend on this folder
         self._engine = create_store_engine(self.url, busy_s, create)

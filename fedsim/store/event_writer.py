@@ -94,7 +94,8 @@ def _upsert_rows(connection: Connection, table: Table, rows: Sequence[Row]) -> N
     """
     # This avoids `executemany`, which is slow during training: sqlite3 would wait for Python's GIL after every row, and
     # keep the database locked meanwhile. The SQL is written by hand, because SQLAlchemy would recompile it every time.
-    names, key = table.columns.keys(), table.primary_key.columns.keys()
+    names = table.columns.keys()
+    key = table.primary_key.columns.keys()
     marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
     changed = ", ".join(f"{name} = excluded.{name}" for name in names if name not in key)
     rows_per_statement = MAX_SQL_PARAMETERS // len(names)
@@ -130,7 +131,8 @@ def _dump_json(value: Mapping[str, Any]) -> str:
 
 
 def _add_metric_rows(batch: _PendingDatabaseRows, event: RoundDone | Evaluated) -> None:
-    run, round = event.run, event.round
+    run = event.run
+    round = event.round
     for name, value in event.values.items():
         number = float(value)
         batch.metrics[run, name, round] = run, name, round, None if number != number else number
@@ -143,11 +145,9 @@ def _add_metric_rows(batch: _PendingDatabaseRows, event: RoundDone | Evaluated) 
 
 
 def _build_row_for_notice_event(event: Notice) -> Row:
-    kind, client, host = (
-        sanitize_text(event.kind, 64),
-        -1 if event.client is None else event.client,
-        sanitize_text(event.host or "", 200),
-    )
+    kind = sanitize_text(event.kind, 64)
+    client = -1 if event.client is None else event.client
+    host = sanitize_text(event.host or "", 200)
     return event.run, event.round, kind, client, host, event.attempt, sanitize_text(event.text), event.wall_time
 
 

@@ -23,7 +23,8 @@ def read_rounds(
 ) -> list[Evaluated]:
     """Return an event for each of these rounds that has results. `metrics` selects some, and by default all."""
     results: dict[int, tuple[dict[str, float], dict[str, Any]]] = {}
-    values, blobs = schema.metrics.c, schema.blobs.c
+    values = schema.metrics.c
+    blobs = schema.blobs.c
     # With the names, a query reads only these rounds of the index.
     metric_names = [*metrics] or list_names(store, row.run, values.metric)
     vector_names = [] if form == "none" else list_names(store, row.run, blobs.name)

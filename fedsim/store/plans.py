@@ -15,7 +15,8 @@ from fedsim.store.event_writer import build_upsert, sanitize_text
 from fedsim.store.run_ownership import ANONYMOUS_SENDER
 from fedsim.store.sync import hash_plan
 
-_PLANS, _SENDERS = schema.plans.c, schema.senders.c
+_PLANS = schema.plans.c
+_SENDERS = schema.senders.c
 
 
 def _identify_study(folder: str) -> str:

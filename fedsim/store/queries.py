@@ -19,7 +19,8 @@ from fedsim.store.database import Store
 from fedsim.store.liveness import LOST, derive_status
 from fedsim.store.search import RunFilter, find_runs
 
-RUNS, METRICS = schema.runs.c, schema.metrics.c
+RUNS = schema.runs.c
+METRICS = schema.metrics.c
 LIST_COLUMNS = ("run", "name", "strategy", "seed", "num_clients", "rounds", "status", "round")
 TIME_COLUMNS = ("started", "updated", "ended")
 
@@ -191,7 +192,8 @@ def read_metric_means_over_rounds(store: Store, run: str, metrics: Sequence[str]
 
 def choose_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
     """Return the metric that the dashboard's list of runs shows for each run: accuracy, or else another main metric."""
-    run_ids, names = list(runs), ("personal_accuracy_mean", *MAIN_METRICS)
+    run_ids = list(runs)
+    names = ("personal_accuracy_mean", *MAIN_METRICS)
     has_metric = [
         exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
     ]

@@ -32,7 +32,8 @@ def record_run_ownership(connection: Connection, wanted: Collection[str], sender
     `sender` is the token's hash, and `wanted` holds the ids of the runs to be written. The rows are written inside the
     caller's database transaction. Raise RunOwnershipError if one of the runs belongs to another token.
     """
-    runs, table = schema.runs, schema.senders
+    runs = schema.runs
+    table = schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))
     new_runs = sorted(set(wanted) - known)
     if sender != ANONYMOUS_SENDER and new_runs:

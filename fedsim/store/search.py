@@ -76,7 +76,9 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
     with store.read_connection() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.same_study_as)).scalar() or ""
-    tags, home, words = read_tags(store), find_database_folder(store), (which.text or "").casefold().split()
+    tags = read_tags(store)
+    home = find_database_folder(store)
+    words = (which.text or "").casefold().split()
     study_folder = _get_study_folder(reference_folder, home)
     trials = {} if which.trials is None else find_trials(store)
     matches = []

@@ -95,7 +95,8 @@ class _SharedDatabaseConnection:
         self.lock = threading.Lock()
         # The start events of the active runs. They are written again if the database is reopened.
         self.starts: dict[str, RunStarted] = {}
-        self._url, self._busy_s = url, busy_s
+        self._url = url
+        self._busy_s = busy_s
         self._store: Store | None = None
         self._identity: tuple[int, ...] | None = None
 

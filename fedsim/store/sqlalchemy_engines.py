@@ -57,7 +57,8 @@ def _read_requested_journal_mode() -> JournalMode | None:
 def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     file = Path(str(url.database))
     folder = Path(os.path.realpath(file)).parent
-    mount, lockable = find_mount(folder), supports_cross_machine_locks(folder)
+    mount = find_mount(folder)
+    lockable = supports_cross_machine_locks(folder)
     # WAL keeps its index in shared memory, so all of its users must be on one machine.
     mode = (
         (_read_requested_journal_mode() or ("delete" if mount.is_network_filesystem else None))

@@ -120,12 +120,14 @@ def _list_changes(record: RunRecord, stored: RunRecord, row: Mapping[str, Any]) 
 
 
 def _has_more(stored: RunRecord, record: RunRecord, round: int) -> bool:
-    values, vectors = record.values.get(round, {}), record.vectors.get(round, {})
+    values = record.values.get(round, {})
+    vectors = record.vectors.get(round, {})
     return bool(stored.values[round].keys() - values.keys() or stored.vectors[round].keys() - vectors.keys())
 
 
 def _is_stored(record: RunRecord, stored: RunRecord, round: int) -> bool:
-    values, hashes = stored.values.get(round, {}), stored.vectors.get(round, {})
+    values = stored.values.get(round, {})
+    hashes = stored.vectors.get(round, {})
     for name, value in record.values[round].items():
         other = values.get(name)
         are_both_nan = value != value and other != other
@@ -195,7 +197,8 @@ def split_events_into_batches(events: Iterable[Event]) -> Iterator[list[str]]:
         text = event_to_json(hide_event_passwords(event))
         if batch and (size + len(text) > BATCH_BYTES or len(batch) == BATCH_EVENTS):
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(text)
         size += len(text) + 1  # and a comma
     if batch:

@@ -85,9 +85,12 @@ class JointRunTrainer:
                 continue
             first_lane[number] = len(lanes)
             lanes += collect_lanes_to_train_together(tasks[number])
-        results, collected = self._batcher.train(lanes), dict[int, CollectedReplies]()
+        results = self._batcher.train(lanes)
+        collected = dict[int, CollectedReplies]()
         for number, offset in first_lane.items():
-            pending, began, waited = self._waiting[number], perf_counter(), results.seconds
+            pending = self._waiting[number]
+            began = perf_counter()
+            waited = results.seconds
             try:
                 replies = finish_whole_round(tasks[number], results, offset)
                 if replies:

@@ -298,7 +298,9 @@ def run_comparison(
 def _run_seeds(
     study: ComparisonPlan, runner: StudyRunner, last: int, extra_metrics: Sequence[str], on_result: RunCallback | None
 ) -> dict[str, Comparison]:
-    scenario, parts, folder = study.scenario, study.parts, runner.folder
+    scenario = study.scenario
+    parts = study.parts
+    folder = runner.folder
     plan = [(part, label, run) for part in parts for label, run in part.plan_runs(study.seeds)]
     runs = [run for _, _, run in plan]
     styles: dict[str, int] = {}
@@ -337,7 +339,8 @@ def _run_seeds(
     comparisons = {}
     for part in parts:
         entries = tuple(results[index] for index in range(len(plan)) if plan[index][0] is part)
-        name, home = scenario.name, folder
+        name = scenario.name
+        home = folder
         if part.setting.values:
             name = f"{name}: {part.setting.label}"
             home = folder / SETTINGS_FOLDER / _name_setting_folder(part.setting)
@@ -359,7 +362,8 @@ def _run_seeds(
     # Only the finished runs show whether their participants differed.
     notes = [comparisons[part.setting.label].difference_notes.get(label, "") for part, label, _ in plan]
     if any(notes):
-        planned, noted = read_plan(folder), zip(folders, notes, strict=True)
+        planned = read_plan(folder)
+        noted = zip(folders, notes, strict=True)
         write_plan(folder, {path.name: replace(planned[path.name], conditions=note) for path, note in noted})
     send_study_plan(folder, scenario.metrics.service, scenario.metrics.token_env)
     return comparisons
@@ -462,7 +466,8 @@ def _record_plan(
     entries = {}
     prepared: dict[tuple[str, str], Preparation] = {}
     for folder, (part, label, run) in runs.items():
-        name, place = part.names[label], (label, part.setting.label)
+        name = part.names[label]
+        place = (label, part.setting.label)
         if place not in prepared:
             prepared[place] = describe_preparation(label, run.scenario.strategy, part.tuning)
         entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == baseline)
@@ -558,7 +563,8 @@ def _describe_setting_differences(
         scenario.devices is None and scenario.faults is None and scenario.on_client_error == "fail"
         for scenario in scenarios.values()
     )
-    shared, notes = _hash_sections_that_must_match(scenarios[reference], input_hashes[reference]), dict[str, str]()
+    shared = _hash_sections_that_must_match(scenarios[reference], input_hashes[reference])
+    notes = dict[str, str]()
     for label, scenario in scenarios.items():
         hashes = _hash_sections_that_must_match(scenario, input_hashes[label])
         differences = [note for key, note in DIFFERENCE_NOTES.items() if hashes[key] != shared[key]]
@@ -590,7 +596,8 @@ def _hash_sections_that_must_match(scenario: Scenario, inputs: Sequence[HashedIn
 
 
 def _build_compared_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario]:
-    scenarios, errors = {}, []
+    scenarios = {}
+    errors = []
     for label, rule in rules.items():
         try:
             scenarios[label] = rule.scenario if isinstance(rule, Variant) else _build_entry(scenario, rule, label)

@@ -348,7 +348,8 @@ def _build_inputs_to_check_local_training(scenario: Scenario) -> LocalTrainingCh
     from fedsim.engine.experiment.model_inputs import fit_recurrent_model
 
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
-    work, data = scenario.client, convert_data_for_model(scenario, scenario.load_data())
+    work = scenario.client
+    data = convert_data_for_model(scenario, scenario.load_data())
     scenario = fit_recurrent_model(scenario, data)
 
     def trainer() -> Trainer:
@@ -361,7 +362,8 @@ def _build_inputs_to_check_local_training(scenario: Scenario) -> LocalTrainingCh
         start = local_trainer.create_initial_model()
 
         def train(clients: Sequence[int], round: int, states: Mapping[int, bytes]) -> dict[int, TrainingResult]:
-            ids, results = np.array(clients, np.int64), {}
+            ids = np.array(clients, np.int64)
+            results = {}
             for lane in local_trainer.train_lanes(start, ids, round, custom_inputs=CustomTrainingInputs(states)):
                 for index, client in enumerate(lane.clients.tolist()):
                     state = None if lane.states is None else lane.states[index]

@@ -39,7 +39,8 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     model, loss, metrics and device, and all other settings of local training must match. Runs on a GPU are batched only
     with `engine.deterministic: false`.
     """
-    work, task = scenario.client, scenario.task
+    work = scenario.client
+    task = scenario.task
     if (
         scenario.engine.kind != "serial"
         or isinstance(scenario.strategy, Gossip)
@@ -55,7 +56,8 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
         return None
     if task is not None and task.loss is not None and task.loss.kind != "cross_entropy":
         return None
-    device, deterministic = resolve_local_device(scenario.engine), requires_deterministic_gpu_kernels(scenario.engine)
+    device = resolve_local_device(scenario.engine)
+    deterministic = requires_deterministic_gpu_kernels(scenario.engine)
     if device == "cuda" and deterministic:
         return None
     settings = to_mapping(scenario)

@@ -148,7 +148,8 @@ def phase(
         )
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
-    x, y = restore_fractional_axis_values(x, scenario), restore_fractional_axis_values(y, scenario)
+    x = restore_fractional_axis_values(x, scenario)
+    y = restore_fractional_axis_values(y, scenario)
     warn_of_lost_values(scenario, "phase", {x.key: x.values, y.key: y.values})
     rules = _label_strategies_by_differing_option(get_compared_methods_by_label(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
@@ -369,7 +370,8 @@ def _train_to_confirm_best_strategies(
     for (cell, better, other), (full_keys, both) in zip(pairs, keys_by_pair, strict=True):
         names = _list_trainable_array_names(settings[cell.column, cell.row])
         targets = [_load_final_model(results[key], names) for key in full_keys]
-        distances, losses = [], []
+        distances = []
+        losses = []
         for keys in both:
             models = [_load_final_model(results[key], names) for key in keys]
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))

@@ -143,7 +143,8 @@ def read_card_section(path: Path) -> tuple[Card | None, str]:
     loaded, so it need not be available.
     """
     tree = read_scenario(path, ()).tree or MappingNode({}, SourceLocation(str(path)))
-    node, data = find_yaml_node_at_path(tree, ("card",)), find_yaml_node_at_path(tree, ("data", "dataset"))
+    node = find_yaml_node_at_path(tree, ("card",))
+    data = find_yaml_node_at_path(tree, ("data", "dataset"))
     card = (
         validate_yaml_node(node, Card, ("card",), node.location, ValidationContext())
         if isinstance(node, MappingNode)
@@ -158,7 +159,8 @@ def _find_invalid_claim_references(scenario: Scenario, is_shortened: bool) -> It
     `is_shortened` means that the user reduced the number of rounds, for example with `--quick`. A claim about a round
     after the end of the run is then not an error. It is later reported as undecided.
     """
-    card, entries = _get_scenario_card(scenario), get_compared_methods_by_label(scenario)
+    card = _get_scenario_card(scenario)
+    entries = get_compared_methods_by_label(scenario)
 
     def locate(key: str, message: str) -> Problem:
         assert scenario.origin is not None, "a card is read from a file"
@@ -279,7 +281,8 @@ def reproduce(
     journal.announce(runs, _estimate_round_s(path, plain, quick), cores, overwrite=overwrite)
     for run in {run.entry: run for run in added_runs}.values():
         check_method_runs(run, signals)
-    earlier_hours, began = _read_previous_running_hours(folder), monotonic()
+    earlier_hours = _read_previous_running_hours(folder)
+    began = monotonic()
     with open_study_folder(folder, path.stem):
         # A copy from another study has no known commit.
         copies = not added and record is None
@@ -374,7 +377,8 @@ def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
         # The card may load only with the user's path.
         location = [("data.path", changed.data.path)] if getattr(changed.data, "path", None) else []
         scenario = _load_validated_card(path, location, quick)
-    card, rounds = _get_scenario_card(scenario), 0
+    card = _get_scenario_card(scenario)
+    rounds = 0
     for setting in list_settings(scenario):
         for entry in get_compared_methods_by_label(setting.scenario).values():
             length = (entry if isinstance(entry, Variant) else setting).scenario.rounds

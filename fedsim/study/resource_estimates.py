@@ -205,7 +205,8 @@ def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceR
     """Yield the RAM that an asynchronous run needs for clients whose updates have not yet reached the server."""
     if experiment.scenario.buffered_server is None:
         return
-    summary, layout = _summarize_async_update_arrivals(experiment), experiment.trainer.layout
+    summary = _summarize_async_update_arrivals(experiment)
+    layout = experiment.trainer.layout
     sampled = f"at most, in the first {len(summary.buffer_sizes):,} steps"
     note = f"{summary.max_model_versions:,} versions x {4 * layout.num_param_and_buffer_elements:,} bytes {sampled}"
     yield ResourceRequirement(
@@ -218,9 +219,13 @@ def _list_async_training_ram_needs(experiment: Experiment) -> Iterator[ResourceR
 
 def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstimate) -> Iterator[ResourceRequirement]:
     """Yield the RAM and disk space that a run will need, beyond what its data, model and process already use."""
-    scenario, population = experiment.scenario, experiment.population
-    size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
-    rule, need = scenario.strategy, estimate_client_state_size(experiment, Path.cwd())
+    scenario = experiment.scenario
+    population = experiment.population
+    size = experiment.trainer.layout.size
+    nodes = experiment.num_nodes
+    data = experiment.data.nbytes
+    rule = scenario.strategy
+    need = estimate_client_state_size(experiment, Path.cwd())
     if rule.rule is not None:
         state = flatten_state(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
         yield ResourceRequirement(

@@ -254,7 +254,8 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
         number = 2
         path = parent / name
         while path in folders or is_branch(path) or _has_corrected_fault(path, run):
-            path, number = parent / f"{name}-{number}", number + 1
+            path = parent / f"{name}-{number}"
+            number = number + 1
         folders.append(path)
     missing = [index for index, path in enumerate(folders) if not path.exists()]
     unclaimed = (
@@ -288,7 +289,9 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     InputsChangedError : the model's frozen weights have changed since the run in `folder`.
     NewerFormatError : a newer fedsim wrote the folder.
     """
-    stored, frozen, inputs = None, None, planned.inputs
+    stored = None
+    frozen = None
+    inputs = planned.inputs
     with suppress(*METADATA_ERRORS):
         stored = StoredRun(folder, RunMetadata.read(folder))
         frozen, inputs = stored.metadata.frozen, stored.adapt_inputs(inputs)
@@ -338,7 +341,8 @@ def split_finished_and_pending_runs(
     Returns two dicts: the results of the finished runs, and the pending runs, ready to execute. Both are keyed by the
     run's index in the list `plan`. If `overwrite` is True, all runs are pending.
     """
-    finished, jobs = {}, {}
+    finished = {}
+    jobs = {}
     for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result

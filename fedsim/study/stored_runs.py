@@ -125,7 +125,8 @@ class StoredRun:
         Both runs must have the same settings and input files. The stored run also must not be affected by a bug that a
         later fedsim release fixed.
         """
-        scenario, inputs = planned.scenario, self.adapt_inputs(planned.inputs)
+        scenario = planned.scenario
+        inputs = self.adapt_inputs(planned.inputs)
         recorded = self.metadata.apply_old_fedsim_version_defaults(self._adapt_scenario_to_run_of_old_release(scenario))
         return (
             self.has_same_settings_as(planned)

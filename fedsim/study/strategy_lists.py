@@ -75,7 +75,8 @@ def parse_strategies(text: str) -> list[tuple[str, dict[str, str]]]:
         if options and "=" not in options[0] and "=" not in name and name not in get_catalog():  # ./file.py:Name
             name, *options = f"{name}:{options[0]}", *options[1:]
         if "=" in name and parsed and not options:
-            options, name = [name], parsed[-1][0]
+            options = [name]
+            name = parsed[-1][0]
         else:
             parsed.append((name, {}))
         if not name or "=" in name:
@@ -97,7 +98,8 @@ def _is_yaml_number(text: str) -> bool:
 
 def _split_outside_brackets(text: str, separator: str) -> list[str]:
     """Split text at each separator that is not inside brackets, and strip the whitespace around each part."""
-    parts, depth = [""], 0
+    parts = [""]
+    depth = 0
     for letter in text:
         depth += (letter in "[{(") - (letter in "]})")
         if letter == separator and depth <= 0:
@@ -357,7 +359,8 @@ def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()
             raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
         number = 2
         while name in by_label:
-            name, number = f"{build_strategy_label(rule)} #{number}", number + 1
+            name = f"{build_strategy_label(rule)} #{number}"
+            number = number + 1
         by_label[name] = rule
     return by_label
 

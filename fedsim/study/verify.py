@@ -244,7 +244,8 @@ def _compare_original_and_repeat(
     *,
     has_old_format: bool,
 ) -> ReproducibilityCheckResult:
-    compared, differences = [], []
+    compared = []
+    differences = []
     if last.params_sha256 is not None:
         compared.append("parameters")
         if summary["params_sha256"] != last.params_sha256:
@@ -276,12 +277,14 @@ def _diff_checkpoints(
     if old_nodes:
         yield from _diff_old_gossip_nodes(before, now, old_nodes)
     for name in () if old_nodes else sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
-        old_file, new_file = before.manifest.files.get(name), now.manifest.files.get(name)
+        old_file = before.manifest.files.get(name)
+        new_file = now.manifest.files.get(name)
         if old_file != new_file and not _has_same_arrays(before, now, name):
             stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
             yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
     try:
-        stored, computed = before.read_arrays(), now.read_arrays()
+        stored = before.read_arrays()
+        computed = now.read_arrays()
     except NPZ_ERRORS as error:
         yield f"{checkpoint.STATE_FILE} of the checkpoint: cannot be read ({error})"
         return
@@ -341,9 +344,11 @@ def _diff_round_metrics(
 
     Only rounds after round `first` are compared. Timing metrics are ignored.
     """
-    old_rows, new_rows = read_cells(before), read_cells(now)
+    old_rows = read_cells(before)
+    new_rows = read_cells(now)
     for round in range(first + 1, last + 1):
-        left, right = old_rows.get(str(round), {}), new_rows.get(str(round), {})
+        left = old_rows.get(str(round), {})
+        right = new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
         names = [name for name in (left if has_old_format and left else {**left, **right}) if name not in corrected]
         for name in (name for name in names if _is_reproducible(name, has_old_format=has_old_format)):

@@ -330,7 +330,8 @@ class _StudyWorker:
 
     def __init__(self, signals: StopSignals, hosts: int, gpu: str | None = None) -> None:
         self._signals = signals
-        self._hosts, self._gpu = hosts, gpu
+        self._hosts = hosts
+        self._gpu = gpu
         self._process: WorkerProcess | None = None
         self._jobs: JobsByIndex = {}
         self._has_several_jobs = False
@@ -342,7 +343,8 @@ class _StudyWorker:
 
     def send_jobs(self, jobs: JobsByIndex) -> None:
         """Send a group of runs to the worker process, and start the process if necessary."""
-        self._jobs, self._has_several_jobs = dict(jobs), len(jobs) > 1
+        self._jobs = dict(jobs)
+        self._has_several_jobs = len(jobs) > 1
         if self._process is None or not self._process.is_running():
             self.stop()
             with self._signals.defer_signals():  # An interrupt here would leave an untracked process.
@@ -376,12 +378,15 @@ class _StudyWorker:
                 if is_sticky_cuda_error(error):
                     self.stop(grace_s=0)
                     if self._has_several_jobs:  # Any run of the batch may be the cause.
-                        unfinished, self._jobs = self._jobs, {}
+                        unfinished = self._jobs
+                        self._jobs = {}
                         return results, unfinished
                 folder = self._jobs.pop(index).folder
                 results.append((index, RunResult(folder, status, read_summary_or_empty(folder), exit_code, error)))
         except (EOFError, ConnectionResetError):
-            reason, unfinished, self._jobs = self._describe_why_process_ended(), self._jobs, {}
+            reason = self._describe_why_process_ended()
+            unfinished = self._jobs
+            self._jobs = {}
             if self._has_several_jobs:
                 return results, unfinished
             for index, job in unfinished.items():
@@ -393,7 +398,8 @@ class _StudyWorker:
     def _describe_why_process_ended(self) -> str:
         assert self._process is not None, "a job has a process"
         code = self._process.stop(SHUTDOWN_TIMEOUT_S)
-        self._process, self.connection = None, None
+        self._process = None
+        self.connection = None
         if code < 0:
             return f"the worker process was killed by {signal.Signals(-code).name}" + (
                 ", possibly because it ran out of memory" if -code == signal.SIGKILL else ""

@@ -38,7 +38,8 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
     ScenarioError : the folder holds no run, the run's clients send vectors, or its scalars cannot be read.
     """
     folder = resolve_path(path)
-    past, summary = read_previous_run(folder), read_summary(folder)
+    past = read_previous_run(folder)
+    summary = read_summary(folder)
     if not past.scenario.client.work.sends_scalars:
         text = "cannot be replayed, because its clients send vectors instead of scalars; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
@@ -49,7 +50,8 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
         raise ScenarioError(
             f"{folder}: cannot be replayed from round 1, because it is a branch; remove --replay-scalars"
         )
-    last, digest = int(summary.get("rounds") or 0), summary.get("params_sha256")
+    last = int(summary.get("rounds") or 0)
+    digest = summary.get("params_sha256")
     if not last or not digest:
         raise ScenarioError(f"{folder}: there is nothing to verify, because the run has not finished a round")
     if rounds is not None and rounds < last:

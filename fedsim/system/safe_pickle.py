@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-_RECONSTRUCT, _SCALAR = np.empty(0, np.uint8).__reduce__()[0], np.float64(0).__reduce__()[0]
+_RECONSTRUCT = np.empty(0, np.uint8).__reduce__()[0]
+_SCALAR = np.float64(0).__reduce__()[0]
 # Protocol 5, the default from Python 3.14 on, rebuilds arrays with another function.
 _FROM_BUFFER = np.zeros(1).__reduce_ex__(5)[0]
 

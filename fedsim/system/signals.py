@@ -79,7 +79,8 @@ class StopSignals:
         """
         outermost = not self._previous_handlers and threading.current_thread() is threading.main_thread()
         if outermost:
-            self._received, self._is_deferred = None, False
+            self._received = None
+            self._is_deferred = False
             handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _is_sighup_ignored()]
             self._hook, sys.unraisablehook = sys.unraisablehook, self._defer_signal_from_finalizer
             self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in handled}

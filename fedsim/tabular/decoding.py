@@ -120,7 +120,8 @@ def _detect_unicode_encoding(content: bytes) -> str | None:
     for mark, name in _BYTE_ORDER_MARKS:
         if content.startswith(mark):
             return name
-    even, odd = content[0:4096:2], content[1:4096:2]
+    even = content[0:4096:2]
+    odd = content[1:4096:2]
     for high, low, name in ((odd, even, "utf-16-le"), (even, odd, "utf-16-be")):
         if high.count(0) > len(high) / 2 and low.count(0) < len(low) / 10:
             return name

@@ -15,7 +15,10 @@ class ReadError(ScenarioError):
 
     def __init__(self, path: Path, message: str, line: int = 0, option: str | None = None) -> None:
         super().__init__([Problem(str(path), line, 1 if line else 0, "", message)])
-        self.path, self.message, self.line, self.option = path, message, line, option
+        self.path = path
+        self.message = message
+        self.line = line
+        self.option = option
 
     def __reduce__(self) -> tuple[type[ReadError], tuple[Path, str, int, str | None]]:
         return ReadError, (self.path, self.message, self.line, self.option)

@@ -75,7 +75,9 @@ def list_table_format_candidates(path: Path, dialect: TableFormatOptions = AUTO_
         sorted(DELIMITERS, key=lambda delimiter: delimiter != "\t") if ".tsv" in suffixes else DELIMITERS
     )
     if hint := _SEP_LINE.match(text):
-        text, delimiters = text[hint.end() :], [hint[1]]  # The line stays, empty, so that line numbers are right.
+        # The line stays, empty, so that line numbers are right.
+        text = text[hint.end() :]
+        delimiters = [hint[1]]
     if dialect.delimiter is not None:
         delimiters = [dialect.delimiter]
     quoting = dialect.quoting is not False

@@ -100,7 +100,9 @@ class NumberParser:
     """
 
     def __init__(self, cells: TableCells, decimal: DecimalMark | None = None, identifiers: Iterable[int] = ()) -> None:
-        self._cells, self._decimal, self._identifiers = cells, decimal, set(identifiers)
+        self._cells = cells
+        self._decimal = decimal
+        self._identifiers = set(identifiers)
         self._marks: set[DecimalMark] | None = None
 
     def parse(self, column: int) -> NumericColumn:
@@ -162,7 +164,8 @@ def _parse_plain_numbers(cells: ArrowColumn) -> list[NumericColumn]:
     mark: DecimalMark = "point"
     values = cells.to_floats()
     if values is None and cells.head(1000).contains(",") and not cells.contains("[.]"):
-        mark, values = "comma", cells.replace_commas_by_points().to_floats()
+        mark = "comma"
+        values = cells.replace_commas_by_points().to_floats()
     if values is None:
         return []
     character = _MARKS[mark][0]
@@ -205,7 +208,8 @@ def _parse_with_decimal_point_or_comma(cells: Sequence[str], codes: Ints | None 
     if "," not in joined and "." not in joined:
         return [point]
     comma = expand(_parse_numbers(cells, "comma"))
-    as_point, as_comma = point.is_text.sum(), comma.is_text.sum()
+    as_point = point.is_text.sum()
+    as_comma = comma.is_text.sum()
     is_tie = as_point == as_comma <= len(point.values) / 2
     if is_tie and _compute_mask_of_unequal_numbers(point.values, comma.values).any():
         return [point, comma]

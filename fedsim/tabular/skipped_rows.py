@@ -20,8 +20,12 @@ from fedsim.tabular.text_column import TextColumn
 log = logging.getLogger(__name__)
 _is_trial: ContextVar[bool] = ContextVar("is_trial", default=False)
 
-ABOVE, EMPTY, COMMENT = "above the table", "empty", "read as a comment"
-REPEATED, MERGED, SUMMARY = "repeating the header", "merged into one cell", "holding totals or averages"
+ABOVE = "above the table"
+EMPTY = "empty"
+COMMENT = "read as a comment"
+REPEATED = "repeating the header"
+MERGED = "merged into one cell"
+SUMMARY = "holding totals or averages"
 UNITS = "holding units"
 
 MAX_SUMMARY_ROWS = 10
@@ -171,7 +175,8 @@ def count_summary_rows(columns: Sequence[TextColumn], last_rows: Sequence[list[s
         words = [index for index, cell in enumerate(row) if _has_letters(cell) and not _RESULT.fullmatch(cell)]
         if len({row[index] for index in words}) != 1:  # A merged cell repeats its word.
             break
-        column, word = words[0], row[words[0]]
+        column = words[0]
+        word = row[words[0]]
         is_total = _TOTAL.fullmatch(word) and is_blank_row(row[:column])
         is_summary = is_total or (column not in labels and _SUMMARY.fullmatch(word))
         if not (is_summary or _STATISTIC.fullmatch(word)) or columns[column].tolist().count(word) > 1:

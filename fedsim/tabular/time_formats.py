@@ -165,7 +165,9 @@ def _compute_seconds(
     end = _MONTH_STARTS.take(index + (12 if "j" in fields else 1), mode="clip")
     is_valid = (month >= 1) & (month <= 12) & (day >= 1) & (days < end)
 
-    hour, minute, second = read("H"), read("M"), read("S")
+    hour = read("H")
+    minute = read("M")
+    second = read("S")
     if "p" in fields:
         is_valid &= hour <= 12
         hour = hour % 12 + 12 * (fields["p"] == "p")

@@ -47,7 +47,8 @@ _DIGIT_FORMATS = {
     **{day + clock: _UNLIKELY for day in ("%d%m%Y", "%m%d%Y", "%y%m%d", "%d%m%y", "%m%d%y") for clock in _DIGIT_CLOCKS},
     **dict.fromkeys(("%m.%Y", "%Y.%m", "%m%Y", "%Y%j"), _UNLIKELY),
 }
-_START_OF_1900, _START_OF_2100 = -2_208_988_800, 4_102_444_800
+_START_OF_1900 = -2_208_988_800
+_START_OF_2100 = 4_102_444_800
 _BLANKS = sorted({*MISSING_VALUE_TEXTS, "nat"})
 _HOUR = 3600
 _SAMPLE_ROWS = 500

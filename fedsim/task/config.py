@@ -89,10 +89,8 @@ class LearningTask:
     def _find_metrics_unsuited_to_loss(self) -> Iterator[tuple[str, str]]:
         for index, metric in enumerate(self.metrics or ()):
             if self.loss is not None and self.loss.model_output_kind not in (*metric.supported_output_kinds, "any"):
-                actual, wanted = (
-                    _TASK_NAMES[self.loss.model_output_kind],
-                    " or ".join(_TASK_NAMES[kind] for kind in metric.supported_output_kinds),
-                )
+                actual = _TASK_NAMES[self.loss.model_output_kind]
+                wanted = " or ".join(_TASK_NAMES[kind] for kind in metric.supported_output_kinds)
                 yield (
                     f"metrics.{index}",
                     f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}; "

@@ -191,5 +191,6 @@ class TokenMaskingLoss(Loss):
         if not self._may_be_masked(y[0]):
             return scale
         shares = self.compute_example_weights(y.flatten(0, 1)).view(y.shape[:2])
-        weights, scale = shares * scale, scale.expand_as(shares).contiguous()
+        weights = shares * scale
+        scale = scale.expand_as(shares).contiguous()
         return weights * (scale.sum(1, keepdim=True) / weights.sum(1, keepdim=True).clamp(min=_TINY))

@@ -54,7 +54,8 @@ def _is_permuted(output: Tensor, y: Tensor) -> bool:
 
 def _explain_misread_outputs(scorer: Scorer, output: Tensor, y: Tensor) -> str | None:
     """Find the faults that a loss would hide, or would meet only in a later batch."""
-    loss, classes = scorer.loss, scorer.targets.num_classes
+    loss = scorer.loss
+    classes = scorer.targets.num_classes
     is_users_class = isinstance(getattr(getattr(loss, "plugin_ref", None), "target", None), type)
     if _is_permuted(output, y) and (is_users_class or isinstance(loss, ElementwiseLoss | DiceLoss)):
         return _WRONG_ORDER

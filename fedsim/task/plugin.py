@@ -142,7 +142,8 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
         raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has the attribute better = {better!r}; it must be 'higher' or 'lower'"
         )
-    unit, given_name = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
+    unit = str(getattr(target, "unit", "1") or "1")
+    given_name = getattr(target, "name", None)
     name = _to_snake_case(given_name if isinstance(given_name, str) and given_name else plugin_ref.name or "metric")
     if name in RESERVED_METRIC_NAMES:
         raise build_invalid_plugin_error(

@@ -36,6 +36,7 @@ def compute_unmasked_token_fraction(y: Tensor) -> Tensor:
 
 def select_unmasked_tokens(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Flatten a batch of sequences, and return the logits and targets of the tokens that are not masked with -100."""
-    scores, tokens = output.flatten(0, -2), trim_target_padding(output, y).flatten()
+    scores = output.flatten(0, -2)
+    tokens = trim_target_padding(output, y).flatten()
     is_unmasked = tokens != IGNORE_INDEX
     return (scores, tokens) if bool(is_unmasked.all()) else (scores[is_unmasked], tokens[is_unmasked])

@@ -112,7 +112,8 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         Amplified SCAFFOLD divides training into periods with a fixed number of rounds. The mean covers the current
         period, and becomes the client's control variate in a later period.
         """
-        control, before = self._get_control_variates(lane), lane.stored["next"]
+        control = self._get_control_variates(lane)
+        before = lane.stored["next"]
         raw = compute_mean_gradients(trained, lane.shared["c"] - control, before)
         # (C, 1) the weight of this round in the running mean
         share = (1.0 / (1.0 + lane.per_client["visits"]))[:, None].astype(raw.dtype)
@@ -135,7 +136,8 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
         self, state: AmplifiedScaffoldState, sum_stored: Callable[[str, Vector], Vector]
     ) -> AmplifiedScaffoldState:
         """Recompute the server's control variate from those of the clients, after clients moved between clusters."""
-        weights, participated = state.population.weights, state.visits > 0
+        weights = state.population.weights
+        participated = state.visits > 0
         # As in `_get_control_variates`, a client that has not participated in this period has its c_i in `next`.
         return replace(
             state, mean=sum_stored("control", weights * participated) + sum_stored("next", weights * ~participated)
@@ -165,7 +167,8 @@ class AmplifiedScaffold(Correction[AmplifiedScaffoldState]):
 
         The server's control variate is refreshed at the same time. In other rounds, the update is returned unchanged.
         """
-        visits, next_mean = state.visits.copy(), state.next_mean + sums["gain"]
+        visits = state.visits.copy()
+        next_mean = state.next_mean + sums["gain"]
         visits[cohort.clients] += 1
         period_update = (
             state.period_update if update is None else state.period_update + update

@@ -112,7 +112,8 @@ class FedADMM(Correction[FedAdmmState]):
         """
         if len(cohort) == 0:  # the total weight would be 0
             return state, update
-        weights, new = state.population.weights[cohort.clients], ~state.seen[cohort.clients]
+        weights = state.population.weights[cohort.clients]
+        new = ~state.seen[cohort.clients]
         # A new client's stored u_i is 0 but should be the initial model, so the server subtracts that model.
         adjustment = sums["augmented"] - weights[new].sum() * state.first - sums["moved"]
         seen = state.seen.copy()

@@ -83,7 +83,8 @@ class Scaffnew(Correction[ScaffnewState]):
     def _get_control_variates(self, lane: ClientHookInputs) -> Rows:
         """Return the clients' control variates, updated if the models were averaged in the last round."""
         # The scale is p / lr. With a learning rate of 0 no client has moved, so c_i does not change.
-        control, scale = lane.stored["control"], self.probability / lane.lr if lane.lr else 0.0
+        control = lane.stored["control"]
+        scale = self.probability / lane.lr if lane.lr else 0.0
         renewed = lane.has_stored & (
             lane.per_client["met"] > 0
         )  # one round late, because the client only now receives x

@@ -50,7 +50,8 @@ def drop_edges(graph: Graph, fraction: float, seed: int, round: int) -> Graph:
     if fraction == 0:
         return graph
     # Both arcs of an edge get the same random number.
-    one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
+    one = np.minimum(graph.senders, graph.receivers)
+    other = np.maximum(graph.senders, graph.receivers)
     return graph.select_edges(
         rng.draw_uniforms(rng.derive_rng_key(seed, "gossip.edges", round), one, other) >= fraction
     )
@@ -60,7 +61,8 @@ def post_messages(
     graph: Graph, network: AsynchronousGossip | None, seed: int, round: int, client_weights: Vector | None
 ) -> PendingMessages:
     """Draw each edge's delay, and leave out the lost messages."""
-    senders, receivers = graph.senders, graph.receivers
+    senders = graph.senders
+    receivers = graph.receivers
     sent = np.full(len(senders), round, np.int64)
     # Each message carries its sender's out-degree, because the graph can change before the message is merged.
     degrees = np.bincount(senders, None if client_weights is None else client_weights[receivers], graph.num_clients)

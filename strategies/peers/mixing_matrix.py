@@ -56,7 +56,8 @@ class SparseMixingMatrix:
     @staticmethod
     def empty() -> SparseMixingMatrix:
         """Return a mixing matrix without rows, for a round in which no client averages models."""
-        none, nothing = np.zeros(0, np.int64), np.zeros(0)
+        none = np.zeros(0, np.int64)
+        nothing = np.zeros(0)
         return SparseMixingMatrix(none, np.zeros(1, np.int64), none, none, nothing, nothing)
 
     @property
@@ -194,7 +195,8 @@ def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int,
 
 def _compute_dense_mixing_rate(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
     """Return |lambda_2|^(1/T). Centering and rescaling after each step keep the disagreement above rounding errors."""
-    product, rate = np.eye(num_clients), 1.0
+    product = np.eye(num_clients)
+    rate = 1.0
     for step in window:
         product = step.to_dense(num_clients) @ product
         product -= product.mean(axis=0)

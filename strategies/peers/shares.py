@@ -30,7 +30,8 @@ MAX_CLIENTS = 1000
 
 def follow_work(work: Matrix, exchange: GossipExchangeResult, trained: Ids, steps: Ids) -> None:
     """Advance C by one round, in place, because only the participants' rows change."""
-    pulls, rows = exchange.pulls, exchange.rows
+    pulls = exchange.pulls
+    rows = exchange.rows
     work[pulls.receivers] = work[pulls.senders]
     work[trained, trained] += steps
     merged = np.empty((len(rows.clients), len(work)))

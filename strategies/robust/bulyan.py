@@ -36,12 +36,14 @@ class Bulyan(RobustRule):
 
     def aggregate(self, rows: RowMatrix, context: AggregationContext) -> Aggregate:
         """Take n - 2f rows, and average n - 4f of their values in each coordinate."""
-        f, remaining = context.f, np.arange(len(rows))
+        f = context.f
+        remaining = np.arange(len(rows))
         while len(remaining) > 2 * f:
             scores = compute_scores(rows.squared_distances[np.ix_(remaining, remaining)], f)
             remaining = np.delete(remaining, scores.argmin())
         taken = np.setdiff1d(np.arange(len(rows)), remaining)
-        update, counts = np.zeros(rows.shape[1]), np.zeros(len(rows))
+        update = np.zeros(rows.shape[1])
+        counts = np.zeros(len(rows))
         for columns, block in rows.select(taken).iterate_blocks():
             values = np.ascontiguousarray(block.T, np.float64)
             is_near = _mark_nearest_to_median(values, len(rows) - 4 * f)

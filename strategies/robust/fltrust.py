@@ -70,7 +70,8 @@ class FLTrust(RobustRule):
 
 def average_by_trust(rows: RowMatrix, root: Vector) -> Aggregate | None:
     """Return v for the server's update `root`, or None if no row is trusted."""
-    norms, root_norm = rows.norms, float(np.sqrt(np.einsum("i,i->", root, root)))
+    norms = rows.norms
+    root_norm = float(np.sqrt(np.einsum("i,i->", root, root)))
     usable = np.isfinite(norms) & (norms > 0) & (0 < root_norm < np.inf)
     trust = np.zeros(len(rows))
     trust[usable] = np.maximum(0.0, rows.compute_products(root)[usable] / (norms[usable] * root_norm))

@@ -34,7 +34,8 @@ class GeometricMedian(RobustRule):
 
     def aggregate(self, rows: RowMatrix, context: AggregationContext) -> Aggregate | None:
         """Run the iterations."""
-        update, weights = np.zeros(rows.shape[1]), np.zeros(len(rows))
+        update = np.zeros(rows.shape[1])
+        weights = np.zeros(len(rows))
         for _ in range(self.iterations):
             weights = 1 / np.maximum(self.smoothing, rows.compute_distances(update))
             if not weights.any():

@@ -43,7 +43,8 @@ def trim_and_average(rows: RowMatrix, count: int) -> Aggregate:
     """Average each coordinate without `count` values at each end. NaN is the highest value."""
     if not count:
         return Aggregate(rows.compute_mean(), np.full(len(rows), 1 / len(rows)))
-    update, samples = np.zeros(rows.shape[1]), [np.zeros((len(rows), 0), np.float32)]
+    update = np.zeros(rows.shape[1])
+    samples = [np.zeros((len(rows), 0), np.float32)]
     stride = max(1, rows.shape[1] // SAMPLED_COORDINATES)
     for columns, block in rows.iterate_blocks():
         # Sorting contiguous values is vectorized, and faster than partitioning them.

@@ -205,7 +205,8 @@ class Convolution:
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve a batch of images. Return the output and a function that runs the backward pass."""
-        x, weight = to_channels_last(x), to_channels_last(state.weights[self.weight])
+        x = to_channels_last(x)
+        weight = to_channels_last(state.weights[self.weight])
 
         def backward(error: Tensor) -> Tensor:
             input_gradient, state.gradients[self.weight] = self.compute_gradients(
@@ -243,7 +244,8 @@ class WinogradConvolution:
         """Convolve images with Winograd's algorithm. Return the output and a function that runs the backward pass."""
         if self.skips_small_batches and winograd.is_small_batch(x):
             return self._convolve_directly(x.contiguous(), state)
-        x, weight = to_channels_last(x), state.weights[self.weight]
+        x = to_channels_last(x)
+        weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
             input_gradient, state.gradients[self.weight] = winograd.compute_gradients(error, x, weight)
@@ -252,7 +254,8 @@ class WinogradConvolution:
         return winograd.convolve(x, weight), backward
 
     def _convolve_directly(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
-        layer, weight = Convolution(self.weight, (1, 1), (1, 1), (1, 1), 1), state.weights[self.weight]
+        layer = Convolution(self.weight, (1, 1), (1, 1), (1, 1), 1)
+        weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
             input_gradient, state.gradients[self.weight] = layer.compute_gradients(error, x, weight, (True, True))
@@ -275,7 +278,8 @@ class PooledConvolution:
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve and max-pool a batch of images. Return the output and a function that runs the backward pass."""
         layer = self.convolution
-        x, weight = to_channels_last(x), state.weights[layer.weight]
+        x = to_channels_last(x)
+        weight = state.weights[layer.weight]
         filters = weight.shape[0]
         # Convolution and pooling are several times as fast if the filters fill whole SIMD vectors.
         weight = to_channels_last(_zero_pad_tensor_axis(weight, 0, -filters % _SIMD_WIDTH))
@@ -334,7 +338,8 @@ class WindowConvolution:
     # as many patches to copy, and the matrix is less narrow. The output has the examples last in memory.
 
     def __init__(self, convolution: Convolution, image: Sequence[int], filters: Sequence[int]) -> None:
-        self._convolution, self._image = convolution, image
+        self._convolution = convolution
+        self._image = image
         count, channels, height, width = filters
         top_padding, side_padding = convolution.padding
         # Pixels are numbered from 1, and the padding is pixel 0.
@@ -342,10 +347,12 @@ class WindowConvolution:
             torch.arange(1, prod(image) + 1).view(*image), (side_padding, side_padding, top_padding, top_padding)
         )
         patches = numbers.unfold(1, height + 1, 2).unfold(2, width + 1, 2).permute(0, 3, 4, 1, 2)
-        self._windows, self._pixels = patches.shape[3:], patches.flatten()
+        self._windows = patches.shape[3:]
+        self._pixels = patches.flatten()
         # For the backward pass: the entries of the patches, sorted by pixel, and where each pixel's entries start.
         uses = torch.bincount(self._pixels, minlength=prod(image) + 1)
-        self._entries, self._starts = self._pixels.argsort(stable=True)[int(uses[0]) :], uses.cumsum(0)[:-1] - uses[0]
+        self._entries = self._pixels.argsort(stable=True)[int(uses[0]) :]
+        self._starts = uses.cumsum(0)[:-1] - uses[0]
         # The indices of the four copies in the matrix, and the weight at each index. A zero follows the last weight.
         self._matrix = 4 * count, channels * (height + 1) * (width + 1)
         indices = torch.arange(prod(self._matrix)).view(2, 2, count, channels, height + 1, width + 1)
@@ -359,8 +366,11 @@ class WindowConvolution:
 
         Return the grouped outputs and a function that runs the backward pass.
         """
-        index, lane, examples = self._convolution.weight, state.lane_shape, x.shape[-4]
-        weight, (rows, size) = state.weights[index], self._matrix
+        index = self._convolution.weight
+        lane = state.lane_shape
+        examples = x.shape[-4]
+        weight = state.weights[index]
+        rows, size = self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
         pixels[..., 0, :] = 0.0
         torch.unflatten(pixels[..., 1:, :], -2, self._image).copy_(x.movedim(-4, -1))
@@ -396,13 +406,12 @@ class PoolingAfterWindowConvolution:
 
         Return the pooled images and a function that runs the backward pass.
         """
-        (examples, filters, height, width), clients = x.shape[-4:], prod(state.lane_shape)
+        examples, filters, height, width = x.shape[-4:]
+        clients = prod(state.lane_shape)
         size = examples * filters * height * width
         inner = 1, height * width * examples, width * examples, examples
-        x, strides = (
-            _copy_if_strides_differ(x, (size, *[4 * size] * len(state.lane_shape), *inner)),
-            (*[size] * len(state.lane_shape), *inner),
-        )
+        x = _copy_if_strides_differ(x, (size, *[4 * size] * len(state.lane_shape), *inner))
+        strides = (*[size] * len(state.lane_shape), *inner)
         if self.mean or not state.training:
             rows = x.as_strided((clients, 4, size), (4 * size, size, 1))
             y = (rows.mean(1) if self.mean else rows.amax(1)).as_strided(x.shape[1:], strides)
@@ -490,7 +499,8 @@ def max_pool_2x2(x: Tensor) -> tuple[Tensor, Tensor]:
 
 def max_pool_2x2_without_indices(x: Tensor) -> Tensor:
     """Return the maxima of `max_pool_2x2`, in less than half of the time."""
-    height, width = x.shape[2] // 2 * 2, x.shape[3] // 2 * 2
+    height = x.shape[2] // 2 * 2
+    width = x.shape[3] // 2 * 2
     rows = torch.maximum(x[:, :, 0:height:2], x[:, :, 1:height:2])
     return torch.maximum(rows[..., 0:width:2], rows[..., 1:width:2])
 

@@ -143,7 +143,8 @@ def _lower(layer: ops.Layer, input_shape: ops.Shape, index: Mapping[int, int], r
             if op.bias is not None:
                 yield ConvolutionBias(index[id(op.bias)])
         case ops.BatchNorm():
-            scale, shift = index.get(id(op.weight)), index.get(id(op.bias))
+            scale = index.get(id(op.weight))
+            shift = index.get(id(op.bias))
             yield BatchNorm(scale, shift, op.running, op.counter, op.momentum, op.eps, op.uses_batch)
         case ops.Dropout():
             yield Dropout(op.p, op.channels)
@@ -183,5 +184,6 @@ def _reproduces_module(chain: TracedLayerSequence, module: nn.Module, input_shap
 
 
 def _are_close(found: Tensor, expected: Tensor) -> bool:
-    found, expected = found.float(), expected.float()
+    found = found.float()
+    expected = expected.float()
     return found.shape == expected.shape and bool((found - expected).norm() <= 1e-4 * expected.norm())

@@ -92,7 +92,8 @@ def reorder_layers_for_speed(
         layers[first] = replace(start, is_first=True)
     for depth in reversed(range(len(layers))):
         if isinstance(layer := layers[depth], Convolution) and layer.has_no_stride_dilation_or_groups:
-            rest, weight = layers[depth + 1 :], weights[layer.weight]
+            rest = layers[depth + 1 :]
+            weight = weights[layer.weight]
             if rules.special_convolutions and _are_strips_faster(layer, rest, weight, evaluation=evaluation):
                 layers[depth:] = [StripConvolution(layer), *rest[1:]]
                 continue

@@ -48,7 +48,8 @@ _EVALUATION_PASS_ENTRIES = 1 << 21
 _SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
 _MEAN, _IGNORED = 1, -100
 """The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators."""
-_ONE, _NO_BIAS = torch.ones(()), torch.zeros((1, 1))
+_ONE = torch.ones(())
+_NO_BIAS = torch.zeros((1, 1))
 _TRIAL_SEED = 1
 
 
@@ -58,7 +59,8 @@ class ConvnetTrainingStepper:
     name = "convolution"
 
     def __init__(self, chain: TracedLayerSequence) -> None:
-        self._chain, self._loss = chain, CrossEntropy()
+        self._chain = chain
+        self._loss = CrossEntropy()
 
     def step(
         self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings

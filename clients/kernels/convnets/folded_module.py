@@ -43,7 +43,8 @@ class FoldedModule(fx.Interpreter):
         x = self.env[n.all_input_nodes[0]]
         if n in self._shortcuts:
             return self._shortcuts[n](x)
-        convolution, norm = self.fetch_attr(str(n.target)), self.fetch_attr(str(self.norms[n].target))
+        convolution = self.fetch_attr(str(n.target))
+        norm = self.fetch_attr(str(self.norms[n].target))
         statistics = norm.running_mean, norm.running_var, norm.eps
         weight, bias = fuse_conv_bn_weights(convolution.weight, convolution.bias, *statistics, norm.weight, norm.bias)
         return torch_private.convolve(convolution, x, weight, bias)
@@ -51,7 +52,8 @@ class FoldedModule(fx.Interpreter):
     def _can_fold(self, node: fx.Node) -> bool:
         if self._get_kind(node) is not nn.BatchNorm2d or len(node.args) != 1:
             return False
-        (source,), norm = node.all_input_nodes, self.fetch_attr(str(node.target))
+        (source,) = node.all_input_nodes
+        norm = self.fetch_attr(str(node.target))
         is_fixed = not norm.training and norm.running_mean is not None
         return is_fixed and self._get_kind(source) is nn.Conv2d and len(source.users) == 1
 

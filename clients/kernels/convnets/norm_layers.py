@@ -40,7 +40,8 @@ class BatchNorm:
         """Return the output and its backward function."""
         scale, shift = self._get_parameters(state.weights)
         order = sorted(range(x.ndim), key=lambda axis: -x.stride()[axis])
-        shape, axis = [x.shape[axis] for axis in order], order.index(1)
+        shape = [x.shape[axis] for axis in order]
+        axis = order.index(1)
         blocks = x.permute(order).reshape(prod(shape[:axis]), shape[axis], -1).contiguous()
         if self.uses_batch:
             mean, variance = _compute_statistics(blocks)

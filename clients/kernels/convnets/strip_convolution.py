@@ -32,7 +32,8 @@ class StripConvolution:
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Return the pooled images and the backward function."""
-        weight, examples = state.weights[self.convolution.weight], x.shape[-4]
+        weight = state.weights[self.convolution.weight]
+        examples = x.shape[-4]
         filters, channels, height, width = weight.shape[-4:]
         strips = self._cut_strips(x if state.lane_shape else x.unsqueeze(0), height, width)
         clients, rows = strips.shape[:2]
@@ -66,7 +67,8 @@ class StripConvolution:
         # PyTorch transposes a matrix block by block, which is several times as fast as its general copy.
         pixels = x.reshape(clients * examples, -1).t().contiguous().view(*x.shape[2:], clients, examples)
         copies = pixels.unfold(2, width + 1, 2).permute(3, 1, 0, 5, 2, 4).contiguous()
-        lines, columns = x.shape[2] * (width + 1), copies.shape[4] * examples
+        lines = x.shape[2] * (width + 1)
+        columns = copies.shape[4] * examples
         shape = clients, (x.shape[3] - height + 1) // 2, (height + 1) * lines, columns
         return copies.as_strided(shape, (x.shape[3] * lines * columns, 2 * lines * columns, columns, 1))
 

@@ -65,7 +65,8 @@ def convolve(x: Tensor, weight: Tensor) -> Tensor:
 
     The result has the memory format of `x`.
     """
-    y, filters = _allocate_output_images(x, len(weight)), _transform_filters(weight).mT
+    y = _allocate_output_images(x, len(weight))
+    filters = _transform_filters(weight).mT
     for part, target in zip(*_split_image_batch_into_chunks(x, y), strict=True):
         blocks = _view_as_2x2_pixel_blocks(target)
         blocks.copy_((_OUTPUT @ torch.bmm(_transform_input_tiles(part), filters).view(16, -1)).view(blocks.shape))
@@ -74,12 +75,16 @@ def convolve(x: Tensor, weight: Tensor) -> Tensor:
 
 def compute_gradients(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
     """Return the gradients of the input and the weight of a Winograd convolution, given the gradient of its output."""
-    (count, channels), (height, width) = weight.shape[:2], x.shape[2:]
+    count, channels = weight.shape[:2]
+    height, width = x.shape[2:]
     # The transforms are computed again, because they are four times as large as the images.
-    filters, of_input, of_filters = _transform_filters(weight), _allocate_output_images(x, channels), None
+    filters = _transform_filters(weight)
+    of_input = _allocate_output_images(x, channels)
+    of_filters = None
     for part, errors, target in zip(*_split_image_batch_into_chunks(x, error, of_input), strict=True):
         blocks = _view_as_2x2_pixel_blocks(errors.contiguous(memory_format=torch.channels_last)).reshape(4, -1)
-        products, tiles = (_OUTPUT.t() @ blocks).view(16, -1, count), _transform_input_tiles(part)
+        products = (_OUTPUT.t() @ blocks).view(16, -1, count)
+        tiles = _transform_input_tiles(part)
         of_filters = torch.bmm(products.mT, tiles) if of_filters is None else of_filters.baddbmm_(products.mT, tiles)
         of_tiles = _INPUT.t() @ torch.bmm(products, filters).view(16, -1)
         # Tiles overlap by half, so each of their four quarters is added separately.

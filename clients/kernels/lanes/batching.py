@@ -191,7 +191,8 @@ class LazyLaneTrainingResults:
     """
 
     def __init__(self, batcher: MultiLaneTrainer, lanes: Sequence[Lane]) -> None:
-        self._batcher, self._lanes = batcher, lanes
+        self._batcher = batcher
+        self._lanes = lanes
         self._ready: dict[int, LaneResult | Exception] = {}
         self._lane_seconds: dict[int, float] = {}
         self.seconds = 0.0
@@ -241,7 +242,9 @@ class LazyLaneTrainingResults:
         """Return the indices of the next groups of clients (lanes) that can train in one batch, starting at `first`."""
         lane = self._lanes[first]
         is_native = isinstance(lane.kernel, NativeKernel)
-        size, rows, numbers = len(lane.params), 0, []
+        size = len(lane.params)
+        rows = 0
+        numbers = []
         joinable = lane.kernel
         max_clients = lane.capacity
         if not is_native and _get_lane_device(lane).type == "cpu":
@@ -264,7 +267,9 @@ class LazyLaneTrainingResults:
         self, first: int, kernel: MultiPhaseTrainingKernel
     ) -> dict[int, LaneResult | Exception]:
         """Train consecutive groups of clients (lanes) that use one personalization method, from index `first` on."""
-        lead, lanes, rows = self._lanes[first], [], 0
+        lead = self._lanes[first]
+        lanes = []
+        rows = 0
         for lane in self._lanes[first:]:
             rows += len(lane.clients)
             related = (
@@ -346,7 +351,8 @@ def train_joined_lanes(lanes: Sequence[Lane], batcher: MultiLaneTrainer) -> list
         except Exception as error:  # The error is raised when this lane's result is read.
             results[number] = error
             continue
-        rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
+        rows = pool[: len(lane.clients)]
+        pool = pool[len(lane.clients) :]
         np.copyto(rows, result.deltas)
         results[number] = replace(result, deltas=rows)
     for group in _group_batchable_lanes(_draw_lane_batches(lanes, by_lane)):
@@ -429,7 +435,8 @@ def _group_batchable_lanes(drawn: Sequence[_LaneWithMinibatches]) -> list[list[_
 
 def _get_shared_settings(sampled: _LaneWithMinibatches) -> Hashable:
     """Return the step settings that all lanes of a batch must share."""
-    kernel, settings = sampled.kernel, sampled.settings
+    kernel = sampled.kernel
+    settings = sampled.settings
     is_checked = kernel.device.type == "cpu" and kernel.work.rules.checks_joined_lanes
     if is_checked and settings.is_plain_sgd and settings.is_same_each_step:
         return kernel.minibatch_sampling_settings, settings.decay
@@ -446,7 +453,8 @@ def _arrange_by_rate(group: list[_LaneWithMinibatches]) -> list[list[_LaneWithMi
 
 
 def _keeps_bits(sampled: _LaneWithMinibatches, *, mixes_rates: bool) -> bool:
-    layout, is_plain_sgd = sampled.kernel.layout, sampled.settings.is_plain_sgd
+    layout = sampled.kernel.layout
+    is_plain_sgd = sampled.settings.is_plain_sgd
     return all(
         is_joining_exact(layout, width, sampled.lane.capacity, is_plain_sgd=is_plain_sgd, mixes_rates=mixes_rates)
         for width in set(sampled.widths)
@@ -492,8 +500,10 @@ def _draw_lane_batches(lanes: Sequence[Lane], by_lane: Mapping[int, TrainingAdju
         settings |= dict.fromkeys(alike, kernel.step_settings.for_round(round, by_lane[alike[0]]))
     sampled_lanes = []
     for group in groups.values():
-        kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
-        ids, ends = np.concatenate(clients), [0, *accumulate(map(len, clients))]
+        kernel = kernels[group[0]]
+        clients = [lanes[number].clients for number in group]
+        ids = np.concatenate(clients)
+        ends = [0, *accumulate(map(len, clients))]
         rows = np.arange(len(ids))
         if kernels[group[-1]] is not kernel:  # The lanes belong to several runs.
             ids, rows = np.unique(ids, return_inverse=True)
@@ -546,7 +556,8 @@ def _train_lanes_as_one_batch(
                 [sampled.adjustments.shift for sampled in part if sampled.adjustments.shift is not None]
             ),
         )
-    row_ids, round = np.arange(len(lanes)), part[0].lane.round
+    row_ids = np.arange(len(lanes))
+    round = part[0].lane.round
     trained = lead.train_on_batches(
         joined, joined.batches, params, row_ids, round, adjustments=adjustments, stepper=stepper, out=pool
     )
@@ -568,10 +579,12 @@ class _MultiLaneExampleSource:
     """
 
     def __init__(self, part: Sequence[_LaneWithMinibatches]) -> None:
-        steps, padded_size = len(part[0].widths), max(part[0].widths, default=0)
+        steps = len(part[0].widths)
+        padded_size = max(part[0].widths, default=0)
         draws = [[*same_draw] for _, same_draw in groupby(part, lambda sampled: id(sampled.batches))]
         drawn = [(same_draw[0].batches, np.concatenate([sampled.rows for sampled in same_draw])) for same_draw in draws]
-        self.dataset_key, self.normalized_black_pixel_value = None, None
+        self.dataset_key = None
+        self.normalized_black_pixel_value = None
         self.bytes_per_example = part[0].kernel.source.bytes_per_example
         self._clients = np.concatenate([sampled.lane.clients for sampled in part])
         self._sources = [same_draw[0].kernel.source for same_draw in draws]
@@ -597,11 +610,14 @@ class _MultiLaneExampleSource:
 
         The groups may belong to different runs. Examples that several runs need are read only once.
         """
-        source_indices, ids = self._source_indices[clients], self._clients[clients]
+        source_indices = self._source_indices[clients]
+        ids = self._clients[clients]
         if len(self._sources) == 1 and not self._has_several_runs:
             return self._sources[0].gather_examples(ids, positions)
         _, unique, inverse = np.unique(source_indices * (ids.max() + 1) + ids, return_index=True, return_inverse=True)
-        source_indices, ids, positions = source_indices[unique], ids[unique], positions[unique]
+        source_indices = source_indices[unique]
+        ids = ids[unique]
+        positions = positions[unique]
         ends = pairwise(
             (0, *(np.flatnonzero(source_indices[1:] != source_indices[:-1]) + 1).tolist(), len(source_indices))
         )

@@ -62,7 +62,8 @@ class LayerNorm:
 
     def __call__(self, x: Tensor, weights: Sequence[Tensor]) -> tuple[Tensor, Backward]:
         # PyTorch's function takes one gain for all rows, but each client has its own.
-        shape, gain = x.shape[2:], weights[self.weight].unsqueeze(1)
+        shape = x.shape[2:]
+        gain = weights[self.weight].unsqueeze(1)
         normalized, mean, inverse_std = torch.native_layer_norm(x, shape, None, None, self.eps)
 
         def backward(error: Tensor, gradients: Gradients) -> Tensor:
@@ -91,7 +92,8 @@ class DenseStepper:
 
     def forward(self, x: Tensor, weights: Sequence[Tensor]) -> tuple[Tensor, list[Backward]]:
         """Return the logits without their bias, and the layers' backward functions."""
-        x, passes = x.flatten(2), []
+        x = x.flatten(2)
+        passes = []
         for layer in self.layers:
             x, backward = layer(x, weights)
             passes.append(backward)

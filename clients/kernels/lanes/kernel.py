@@ -73,8 +73,12 @@ class LaneKernel:
     ) -> None:
         self._hook_runner = hook_runner
         self.name = stepper.name
-        self.stepper, self.layout = stepper, layout
-        self.source, self.work, self.seed, self.device = create_example_source(data, device), work, seed, device
+        self.stepper = stepper
+        self.layout = layout
+        self.source = create_example_source(data, device)
+        self.work = work
+        self.seed = seed
+        self.device = device
         self._weights = [PerClientScratchMatrix(size, device) for size in layout.sizes]
         self.step_settings = OptimizerStepSettings.from_config(work)
         self._optimizer = self.step_settings.optimizer
@@ -121,7 +125,8 @@ class LaneKernel:
         The examples are read from `source`, using the client IDs in `clients`. To avoid an allocation, pass an array
         for the updates as `out`. This array must be on the training device, and may be the starting models `params`.
         """
-        steps, order = batches.steps, batches.client_order_by_step_count
+        steps = batches.steps
+        order = batches.client_order_by_step_count
         update = self.step_settings.for_round(round, adjustments)
         with open_step_hooks(self._hook_runner, adjustments, params, clients, round) as hooks, torch.inference_mode():
             take_step = self._choose_step(stepper or self.stepper, hooks, adjustments, batches)
@@ -201,16 +206,20 @@ class LaneKernel:
         `order` holds the indices that sort the clients by their number of local steps.
         """
         flat = self._reorder_client_rows(params[None] if params.ndim == 1 else params, order)
-        vectors, earlier_steps = None, None
+        vectors = None
+        earlier_steps = None
         if optimizer_state is not None and self._num_slots:
             stored_vectors, steps = unflatten_optimizer_state(optimizer_state, self.layout.size, self._num_slots)
             vectors = self._reorder_client_rows(stored_vectors, order)
             if steps is not None:
                 earlier_steps = self._sort_clients_as_readonly_tensor(steps, order)
-        starts, weights, slots = [], [], []
+        starts = []
+        weights = []
+        slots = []
         # `offsets` has one more entry than `sizes`: the total.
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
-            columns, shape = slice(first, first + size), self.layout.shapes[k]
+            columns = slice(first, first + size)
+            shape = self.layout.shapes[k]
             starts.append(flat[:, columns].view(-1, *shape))
             weights.append(self._weights[k].get_rows(count).view(-1, *shape).copy_(starts[-1]))
             rows = [buffer.get_rows(count) for buffer in self._slots[k]]

@@ -46,7 +46,8 @@ class MlpTrainingStepper:
     def __init__(self, layout: Layout, loss: Loss) -> None:
         assert loss.has_analytic_gradient, f"{loss.kind} has no hand-written derivative"
         self.loss = loss
-        weights, biases = layout.shapes[0::2], layout.shapes[1::2]
+        weights = layout.shapes[0::2]
+        biases = layout.shapes[1::2]
         chained = all(previous_error[0] == after[1] for previous_error, after in pairwise(weights))
         assert chained, f"each layer's input size must equal the previous layer's output size: {layout}"
         assert biases == tuple(w[:1] for w in weights), f"each weight must be followed by its bias: {layout}"
@@ -55,7 +56,8 @@ class MlpTrainingStepper:
         self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
     ) -> Tensor:
         """Take one local training step of a multilayer perceptron for several clients. Return their batch losses."""
-        weights, biases = stacked.weights[0::2], stacked.weights[1::2]
+        weights = stacked.weights[0::2]
+        biases = stacked.weights[1::2]
         inputs = [batch.x.flatten(2)]  # (A, B, in)
         for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
             inputs.append(torch.bmm(inputs[-1], weight.mT).add_(bias.unsqueeze(1)).relu_())  # (A, B, out)
@@ -205,7 +207,9 @@ def find_examples_left_over_by_simd(lanes: Integers, padded_size: int, simd_widt
     # PyTorch uses scalar code for the last (clients * padded_size) mod `simd_width` examples of a lane, because they do
     # not fill a SIMD vector. A lane's clients must be in order, but need not be adjacent.
     # For a few short lanes, plain Python is faster than a dozen NumPy calls.
-    rows, indices, end = lanes.argsort(kind="stable").tolist(), [], 0
+    rows = lanes.argsort(kind="stable").tolist()
+    indices = []
+    end = 0
     for count in np.bincount(lanes).tolist():
         end += count * padded_size
         indices += [

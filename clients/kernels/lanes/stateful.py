@@ -41,7 +41,10 @@ class StatefulLaneModel:
     """
 
     def __init__(self, module: nn.Module, loss: Loss, layers: LaneLayers, *, needs_two_examples: bool = False) -> None:
-        self.layers, self._module, self._loss, self._needs_two_examples = layers, module, loss, needs_two_examples
+        self.layers = layers
+        self._module = module
+        self._loss = loss
+        self._needs_two_examples = needs_two_examples
         self._names = [name for name, value in module.named_parameters() if value.requires_grad]
         paths = (name.rpartition(".") for name in layers.buffers)
         self._slots = [(torch_private.get_buffers(module.get_submodule(path)), key) for path, _, key in paths]
@@ -144,7 +147,8 @@ class StatefulLaneKernel:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train a group of clients for one round, and return their updates and buffers."""
-        lanes, size = self.lanes, self.lanes.layout.size
+        lanes = self.lanes
+        size = self.lanes.layout.size
         counts = lanes.source.example_counts[clients]
         batches = draw_lane_batches(lanes.work, lanes.seed, round, clients, counts, adjustments)
         has_hooks = adjustments.step_hooks or adjustments.on_step is not None

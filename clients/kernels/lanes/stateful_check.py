@@ -92,7 +92,8 @@ def _find_obstacle(
     if not set(layers.buffers) <= set(build_buffer_layout(module, config.buffer_mode).names):
         return "its running statistics are not part of the model"
     module_buffers = ModuleBuffers(module, config.buffer_mode)
-    before, size = module_buffers.read(), len(x) - 1
+    before = module_buffers.read()
+    size = len(x) - 1
     scale = torch.zeros((1, len(x)), device=x.device)
     scale[:, :size] = 1 / size
     # Token IDs must stay valid, so the other padding is one of the examples.

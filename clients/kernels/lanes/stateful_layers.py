@@ -108,7 +108,8 @@ class PaddedBatchMode(TorchFunctionMode):
         self, scale: Tensor, dropouts: Sequence[DropoutCall], masks: Sequence[Tensor], is_single: Tensor | None
     ) -> None:
         super().__init__()
-        self._scale, self._is_single = scale[:, None], is_single
+        self._scale = scale[:, None]
+        self._is_single = is_single
         self._is_real = self._scale.sign()
         self._size = self._is_real.sum()
         self._masks = zip(dropouts, masks, strict=True)

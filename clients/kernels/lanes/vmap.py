@@ -35,8 +35,11 @@ class VmapTrainingStepper:
 
     def __init__(self, module: nn.Module, loss: Loss, unused: Collection[int] = (), min_clients: int = 1) -> None:
         self._names = [name for name, value in module.named_parameters() if value.requires_grad]
-        self._module, self._weights = module, list_trainable_parameters(module)
-        self._unused, self._loss, self._min_clients = unused, loss, min_clients
+        self._module = module
+        self._weights = list_trainable_parameters(module)
+        self._unused = unused
+        self._loss = loss
+        self._min_clients = min_clients
 
         def weighted(parameters: dict[str, Tensor], x: Tensor, y: Tensor, scale: Tensor) -> Tensor:
             return loss.compute_weighted_loss_sum(call_with_parameters(module, parameters, x), y, scale)

@@ -30,7 +30,9 @@ class AdamStep:
         self._struct = structs.Adam(*addresses, len(weights))
 
     def take(self, settings: OptimizerStepSettings) -> None:
-        adam, struct, count = settings.optimizer, self._struct, settings.step_number
+        adam = settings.optimizer
+        struct = self._struct
+        count = settings.step_number
         assert isinstance(adam, Adam)
         beta1, beta2 = adam.betas
         struct.decay = 0.0 if adam.has_decoupled_decay else settings.work.weight_decay
@@ -49,7 +51,8 @@ class AdamStep:
 
 def can_take_adam_step(settings: OptimizerStepSettings, size: int) -> bool:
     """Whether `AdamStep` has the bits of PyTorch's step of `size` parameters, which depend on its build."""
-    adam, work = settings.optimizer, settings.work
+    adam = settings.optimizer
+    work = settings.work
     if not (isinstance(adam, Adam) and type(adam) in (Adam, AdamW)) or work.clip_norm is not None:
         return False
     # From a half on, PyTorch interpolates from the other end.

@@ -12,7 +12,8 @@ from fedsim.core.vector_pool import VectorPool
 
 Floats = npt.NDArray[np.float32]
 Integers = npt.NDArray[np.int64]
-FLOAT32, FLOAT64 = np.dtype(np.float32), np.dtype(np.float64)
+FLOAT32 = np.dtype(np.float32)
+FLOAT64 = np.dtype(np.float64)
 LINE = 16
 """The floats in a cache line."""
 

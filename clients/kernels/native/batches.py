@@ -31,12 +31,15 @@ def draw_lane_batches(
     is_plain = not work.carry_batches and work.group_lengths is None and adjustments.draw_rounds is None
     if not is_plain or not 0 < most <= _MAX_EXAMPLES:
         return batches.draw_lane_batches(work, seed, round, clients, counts, adjustments)
-    count, width, epochs = len(clients), min(most, work.examples_per_step), work.epochs or 0
+    count = len(clients)
+    width = min(most, work.examples_per_step)
+    epochs = work.epochs or 0
     steps_per_epoch = most // width if work.drop_last else -(-most // width)
     steps = work.local_steps or epochs * steps_per_epoch
     positions = np.zeros((count, steps, width), np.int64)
     sizes = np.zeros((count, steps), np.int64)
-    clients, counts = np.ascontiguousarray(clients, np.int64), np.ascontiguousarray(counts, np.int64)
+    clients = np.ascontiguousarray(clients, np.int64)
+    counts = np.ascontiguousarray(counts, np.int64)
     scratch = np.empty(3 * most, np.int64)
     high, low = divmod(rng.derive_rng_key(seed, "batches", round), 2**64)
     draw = structs.Draw(low, high, count, steps, width, epochs, work.drop_last)

@@ -89,7 +89,8 @@ class BuiltInModel(NativeModel):
         return gradient if direct is None else gradient.add_(direct), extra
 
     def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
-        passes, tensors = self._frozen, (params, *buffers.values())
+        passes = self._frozen
+        tensors = (params, *buffers.values())
         if passes is None or not self.accepts(x):
             return super().predict_frozen(params, x, buffers)
         if x is self.x and self.examples is not None:

@@ -106,7 +106,8 @@ class Client:
         self._ids = lane.clients[row : row + 1]
         self._sizes = lane.batches.batch_sizes.get_client_batch_sizes(row)
         self._stride = lane.batches.positions.shape[2]
-        adjustments, runner = lane.adjustments, space.runner
+        adjustments = lane.adjustments
+        runner = space.runner
         self._derive_key = partial(derive_step_seed, runner.seed, lane.batches.round, int(lane.clients[row]))
         self._is_fused = space.takes_steps_itself(adjustments)
         self._augment = (
@@ -117,7 +118,8 @@ class Client:
 
     def train(self, delta: Floats) -> float:
         """Take all local steps, write the update to `delta`, and return the sum of the steps' losses."""
-        settings, weights = self._lane.settings, self._space.weights
+        settings = self._lane.settings
+        weights = self._space.weights
         if is_long(len(delta)) and self._stays_in_library and not settings.frozen and settings.work.clip_norm is None:
             # The first step copies and the last one subtracts, which saves two passes over memory.
             self._load(delta)
@@ -150,7 +152,9 @@ class Client:
         return self._network.train(self._examples, self._stride, self._sizes, rates, start)
 
     def _train_step_by_step(self) -> float:
-        space, lane, is_fused = self._space, self._lane, self._is_fused
+        space = self._space
+        lane = self._lane
+        is_fused = self._is_fused
         if not self._sizes:
             return 0.0
         if lane.hooks is not None:
@@ -168,7 +172,8 @@ class Client:
         return self._take_steps(batches, is_fused)
 
     def _describe_sgd(self) -> Sgd:
-        lane, shifts = self._lane, self._lane.adjustments.shift
+        lane = self._lane
+        shifts = self._lane.adjustments.shift
         shift = None if shifts is None else as_floats(shifts[self._row])
         return Sgd.from_settings(lane.settings, lane.slots[self._row], shift, self.start)
 
@@ -192,7 +197,8 @@ class Client:
 
     @cached_property
     def _model(self) -> NativeModel:
-        networks, hooks = self._lane.networks, self._lane.hooks
+        networks = self._lane.networks
+        hooks = self._lane.hooks
         assert networks is not None
         assert hooks is not None
         is_built_in = all(method.is_built_in for method in hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks)
@@ -208,12 +214,15 @@ class Client:
         for size, rows in zip(self._sizes, distinct.searchsorted(positions), strict=True):
             x, y = examples.read(rows[:size])
             if stay:
-                model.examples, model.rows, model.x = examples, rows[:size], x
+                model.examples = examples
+                model.rows = rows[:size]
+                model.x = x
             yield x, y
 
     def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
         """Yield each step's batch, or the hooks' own step if they change the gradient."""
-        batches, dataset = self._load_batches(), self._space.dataset
+        batches = self._load_batches()
+        dataset = self._space.dataset
         if isinstance(self._model, BuiltInModel) and dataset is not None and self._augment is None:
             batches = self._read_batches(self._model, dataset, stay=not hooks.batch_hooks)
         for number, batch in enumerate(batches, 1):
@@ -297,7 +306,8 @@ class Client:
 
     def _split(self, vector: Any) -> tuple[Tensor, ...]:
         """Return a vector as rows for PyTorch's optimizers: as one row, unless the tensors are treated differently."""
-        row, lane = data_loading.as_readonly_tensor(vector, CPU)[None], self._lane
+        row = data_loading.as_readonly_tensor(vector, CPU)[None]
+        lane = self._lane
         if lane.settings.frozen or lane.settings.private or (lane.hooks is not None and lane.hooks.loss_hooks):
             return row.split_with_sizes(self._space.plan.program.sizes, 1)
         return (row,)
@@ -305,7 +315,10 @@ class Client:
     @cached_property
     def _adam(self) -> AdamStep | None:
         """The library's Adam, if it starts anew and nothing but weight decay changes the gradient."""
-        space, lane, settings, adjustments = self._space, self._lane, self._lane.settings, self._lane.adjustments
+        space = self._space
+        lane = self._lane
+        settings = self._lane.settings
+        adjustments = self._lane.adjustments
         extras = lane.hooks, lane.earlier_steps, adjustments.on_step, adjustments.shift, adjustments.mask
         has_extras = any(extra is not None for extra in (*extras, adjustments.adaptive_lr))
         if not space.can_take_adam_step or has_extras or settings.frozen or settings.decay or settings.work.proximal_mu:
@@ -314,7 +327,9 @@ class Client:
 
     @cached_property
     def _stacked(self) -> StackedClientParameters:
-        lane, row, adjustments = self._lane, self._row, self._lane.adjustments
+        lane = self._lane
+        row = self._row
+        adjustments = self._lane.adjustments
         weights = self._split(self._space.weights)
         vectors = [self._split(vector) for vector in lane.slots[row].reshape(-1, len(self.start))]
         shift = get_gradient_shift(adjustments, len(lane.clients), len(self.start))

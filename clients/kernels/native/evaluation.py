@@ -45,7 +45,8 @@ class NativeForward:
 
     def run_batches(self, x: Tensor, size: int) -> Iterator[Tensor]:
         """Return the outputs of consecutive batches of `size` examples, with the bits that one call for each gives."""
-        network, program = self._network, self._network.program
+        network = self._network
+        program = self._network.program
         if program.dropouts or program.batch_norms:
             return map(self, torch.split(x, size))
         network.load(self._weights, program.statistics.read())

@@ -98,7 +98,8 @@ class Examples:
         return struct
 
     def _describe_dataset(self) -> structs.Examples:
-        size, has_bytes = prod(self.x.shape[1:]), self.x.dtype == np.uint8
+        size = prod(self.x.shape[1:])
+        has_bytes = self.x.dtype == np.uint8
         has_tokens = self.x.dtype == np.int64
         struct = structs.Examples(
             has_bytes=has_bytes, has_tokens=has_tokens, labeled_steps=self.labeled_steps, divisor=self.divisor

@@ -81,8 +81,10 @@ class NativeKernel:
         self, lane: Lane, first: int, round: int, params: Parameters, deltas: Floats, losses: Vector
     ) -> list[Floats]:
         """Train the clients from the row `first` on, and return their buffers."""
-        runner, statistics = self._space.runner, self._space.plan.program.statistics
-        size, buffers = runner.layout.size, []
+        runner = self._space.runner
+        statistics = self._space.plan.program.statistics
+        size = runner.layout.size
+        buffers = []
         # This traces the module, which the hooks' recorder would prevent.
         lane.networks = self._space.hooked_networks if lane.adjustments.step_hooks else None
         with (
@@ -108,7 +110,8 @@ class NativeKernel:
         return self._deltas[:count]
 
     def _load_optimizer_state(self, count: int, state: Floats | None) -> tuple[Floats, Tensor | None]:
-        size, vectors = self._space.runner.layout.size, self._space.settings.optimizer.num_state_vectors
+        size = self._space.runner.layout.size
+        vectors = self._space.settings.optimizer.num_state_vectors
         if len(self._slots) < count:
             width = round_up(vectors * size, LINE)
             self._slots = self._space.plan.program.allocate_vector(count * width).reshape(count, width)[

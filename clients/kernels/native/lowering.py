@@ -206,7 +206,8 @@ class _Translator:
         self._concatenations: dict[tuple[Value, Value], Value] = {}
 
     def translate(self, layer: Layer) -> Value:
-        op, before = layer.operation, self._table.get_shape(layer.inputs[0])
+        op = layer.operation
+        before = self._table.get_shape(layer.inputs[0])
         if not all(0 < prod(shape) <= _MAX_ENTRIES for shape in (before, layer.shape)):
             raise UnsupportedError(f"{layer.name} has an empty tensor, or over {_MAX_ENTRIES} entries per example")
         by_steps = self._is_by_steps(layer)
@@ -337,7 +338,8 @@ class _Translator:
         return self._concatenations[first, second]
 
     def _add_batch_norm(self, layer: Layer, op: ops.BatchNorm) -> Value:
-        offset, smallest = -1, 0
+        offset = -1
+        smallest = 0
         if op.running is not None:
             if id(op.running[0]) not in self._statistics.offsets:
                 raise UnsupportedError(f"{layer.name} has running statistics only in evaluation")
@@ -388,7 +390,8 @@ class _Translator:
 
     def _arrange(self, index: int, *, by_steps: bool, for_convolution: bool = False) -> Value:
         """Return a value in the layout of its shape. A reshape has left it in that of an earlier one."""
-        value, shape = self.values[index], _as_image(self._table.get_shape(index), by_steps)
+        value = self.values[index]
+        shape = _as_image(self._table.get_shape(index), by_steps)
         if value.shape != shape or by_steps != (index in self._by_steps):
             value = self._flatten(value, by_steps=index in self._by_steps)
         if value.shape == shape:
@@ -417,10 +420,14 @@ def _swap(nodes: list[Node], first: Node, second: Node) -> bool:
     if not ((keeps_order and second.kind == Kind.MAX_POOL) or (first.kind == Kind.DROPOUT and second.is_relu)):
         return False
     between = Value(*_as_image(second.output.shape))
-    second.inputs, first.inputs = first.inputs, [between]
-    first.output, second.output = second.output, between
-    i, j = nodes.index(first), nodes.index(second)
-    nodes[i], nodes[j] = second, first
+    second.inputs = first.inputs
+    first.inputs = [between]
+    first.output = second.output
+    second.output = between
+    i = nodes.index(first)
+    j = nodes.index(second)
+    nodes[i] = second
+    nodes[j] = first
     return True
 
 
@@ -448,8 +455,11 @@ def _keep_last_state(nodes: list[Node], first: Node, second: Node) -> bool:
 
 
 def _choose_algorithm(node: Node) -> None:
-    x, y, window = node.inputs[0], node.output, node.options["window"]
-    has_pool, channels = node.options.get("has_pool", False), x.channels // node.options["groups"]
+    x = node.inputs[0]
+    y = node.output
+    window = node.options["window"]
+    has_pool = node.options.get("has_pool", False)
+    channels = x.channels // node.options["groups"]
     is_pointwise = window == _POINTWISE and x.shape[1:] == y.shape[1:] and not (has_pool or x.is_compact)
     if is_pointwise and node.kind == Kind.CONVOLUTION:
         node.kind = Kind.POINTWISE

@@ -111,7 +111,8 @@ class NativeModel(ClippingModel):
             return self._run_module(x, params, statistics)
 
     def _run_module(self, x: Tensor, params: Tensor, statistics: Floats) -> ForwardPass:
-        runner, layout = self._runner, self._plan.program.statistics
+        runner = self._runner
+        layout = self._plan.program.statistics
         buffers = layout.to_buffers(statistics)
         tensors = split_into_named_tensors(runner.layout, params.clone()) | buffers
         is_single = self._plan.needs_two_examples and x.shape[0] == 1
@@ -146,7 +147,8 @@ class NativeModel(ClippingModel):
             or not self.accepts(x)
         ):
             return None
-        network, batch = self._whole, Batch.from_tensors(x, y)
+        network = self._whole
+        batch = Batch.from_tensors(x, y)
         if self._plan.program.dropouts:
             # PyTorch's kernel runs such a model on one example after the other.
             with self.at(None):
@@ -180,7 +182,8 @@ class NativeModel(ClippingModel):
     def holding(self, params: Tensor, head: dict[int, Tensor] | None = None) -> Iterator[None]:
         """Use other parameters inside the block."""
         before = self._params, self._head
-        self._params, self._head = params, head
+        self._params = params
+        self._head = head
         try:
             yield
         finally:

@@ -128,8 +128,11 @@ class Network:
 
     def _set_coefficients(self, sgd: Sgd) -> None:
         struct = self.call.sgd
-        struct.momentum, struct.decay, struct.pull = sgd.momentum, sgd.decay, sgd.pull
-        struct.clip_norm, struct.shift_decay = sgd.clip_norm, sgd.shift_decay
+        struct.momentum = sgd.momentum
+        struct.decay = sgd.decay
+        struct.pull = sgd.pull
+        struct.clip_norm = sgd.clip_norm
+        struct.shift_decay = sgd.shift_decay
 
     def draw_masks(self, batch: Batch) -> Batch:
         """Return a batch with the dropout masks that the module would draw from PyTorch's generator."""
@@ -140,7 +143,8 @@ class Network:
 
     def has_labels(self, examples: Examples) -> bool:
         """Whether the library can compute the cross-entropy of these examples."""
-        shape, axis = self.program.output_shape, self.program.class_axis
+        shape = self.program.output_shape
+        axis = self.program.class_axis
         if axis is None:
             return len(shape) == 1 and not examples.labeled_steps and examples.classes_needed <= shape[0]
         return examples.labeled_steps == shape[1 - axis] and examples.classes_needed <= shape[axis]
@@ -157,7 +161,8 @@ class Network:
         self._check_labels(examples)
         self._check_size(min(sizes))
         self._read(Batch(examples, (len(sizes) - 1) * stride, max(sizes)))
-        call, count = self.call, self.count_steps_per_call(max(sizes))
+        call = self.call
+        count = self.count_steps_per_call(max(sizes))
         if call.sgd.clip_norm:
             self._point(call, "gradient", self.gradient, self._size)
         call.stride = stride
@@ -186,7 +191,8 @@ class Network:
         `models` and the optimizer's vectors have one row for each client, or are one vector for all.
         """
         assert not self.program.batch_norms, "the clients would share their running statistics"
-        call, clients = self.call, self.call.clients
+        call = self.call
+        clients = self.call.clients
         count, steps = sizes.shape
         stride = len(examples) // sizes.size
         if sizes.view(np.uint64).max() > stride:
@@ -196,10 +202,12 @@ class Network:
         self._set_coefficients(sgd)
         if sgd.clip_norm:
             self._point(call, "gradient", self.gradient, self._size)
-        call.steps, call.stride = steps, stride
+        call.steps = steps
+        call.stride = stride
         self._point(call, "sizes", sizes, sizes.size, np.int64)
         self._point(call, "rates", rates, steps, np.float64)
-        clients.count, clients.size = count, self._size
+        clients.count = count
+        clients.size = self._size
         clients.has_pull = sgd.start is not None
         clients.models, clients.model_stride = locate_rows(models, count, self._size)
         clients.shifts, clients.shift_stride = locate_rows(sgd.shift, count, self._size)
@@ -249,7 +257,8 @@ class Network:
 
     def forward(self, *parts: Batch) -> list[Tensor]:
         """Return the output and the features of some batches. The activations of the last stay for `backward`."""
-        count, first = sum([part.size for part in parts]), 0
+        count = sum([part.size for part in parts])
+        first = 0
         # Rounding in PyTorch depends on alignment, so it allocates what it will read.
         results = [torch.empty((count, *shape), dtype=torch.float32) for shape in self._result_shapes]
         for part in parts:
@@ -280,7 +289,8 @@ class Network:
         self._run("backward")
 
     def _differentiate(self, parts: list[Batch], mode: Mode, scale: float, loss: BatchLoss | None) -> float:
-        call, total = self.call, 0.0
+        call = self.call
+        total = 0.0
         call.mode = mode
         call.loss_scale = scale
         if loss is None:
@@ -318,7 +328,8 @@ class Network:
                 raise ValueError("batch normalization needs more than 1 value per channel when training")
 
     def _read(self, batch: Batch) -> Memory:
-        examples, call = batch.examples, self.call
+        examples = batch.examples
+        call = self.call
         if examples.x.shape[1:] != self.program.table.input_shape:
             raise ValueError(f"the model takes shape {self.program.table.input_shape}, got {examples.x.shape[1:]}")
         if not 0 <= batch.first <= len(examples) - batch.size:
@@ -335,7 +346,8 @@ class Network:
         for index, (_, shape, _), mask in zip(self._dropout_layers, self.program.dropouts, batch.masks, strict=True):
             memory.layers[index].saved = get_address(mask, batch.size * prod(shape))
         call.examples = examples.struct
-        call.first, call.batch = batch.first, batch.size
+        call.first = batch.first
+        call.batch = batch.size
         self.arrays["batch"] = batch
         return memory
 

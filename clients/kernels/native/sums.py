@@ -126,7 +126,8 @@ def add_lane(
             weights += np.asarray(coefficients[places], FLOAT64).reshape(count).tobytes()
     if added:
         squares = multiply_rows(updates, updates) if terms.squares is None else terms.squares
-        updates, stored = as_floats(updates), as_floats(stored)
+        updates = as_floats(updates)
+        stored = as_floats(stored)
         known = len(owners)
         rows = _LANE_ROWS.pack(
             get_address(updates, count * size),
@@ -149,7 +150,8 @@ def _sums_plain_updates(request: LinearSum, terms: ClientBatchVectors) -> bool:
 
 def write_weighted_sum(vectors: Sequence[Floats], weights: Vector, total: Vector) -> None:
     """Overwrite `total` with the weighted sum of separate vectors, added in turn."""
-    count, size = len(vectors), len(total)
+    count = len(vectors)
+    size = len(total)
     readable = [as_floats(vector) for vector in vectors]
     rows = (c_void_p * count)(*(get_address(vector, size) for vector in readable))
     factors = (c_double * count)(*weights.tolist())
@@ -172,7 +174,8 @@ def multiply_and_square(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> tupl
 
 
 def _multiply(function: Callable[..., None], results: Vector, left: Floats, right: Floats) -> Vector:
-    left, right = as_floats(left), as_floats(right)
+    left = as_floats(left)
+    right = as_floats(right)
     x = get_address(left, left.size)
     y = x if right is left else get_address(right, left.size)
     function(get_address(results, results.size, FLOAT64), x, y, *left.shape)

@@ -41,7 +41,9 @@ class WholeLane:
 
         That leaves the clients that train for long, and lets PyTorch decide about labels that are out of range.
         """
-        space, network, settings = self._space, self._space.network, lane.settings
+        space = self._space
+        network = self._space.network
+        settings = lane.settings
         count, steps, _ = lane.batches.positions.shape
         sizes = np.empty((count, steps), np.int64)
         sizes[:] = lane.batches.batch_sizes.sizes
@@ -75,8 +77,11 @@ class WholeLane:
             yield from (slice(first, min(first + most, count)) for first in range(0, count, most))
 
     def _select_examples(self, lane: Lane, rows: slice) -> Examples:
-        runner, dataset, batches = self._space.runner, self._space.dataset, lane.batches
-        clients, names = lane.clients[rows], runner.work.augment
+        runner = self._space.runner
+        dataset = self._space.dataset
+        batches = lane.batches
+        clients = lane.clients[rows]
+        names = runner.work.augment
         augment = TrainingImageAugmenter(names, runner.seed, batches.round) if names else None
         if dataset is None:
             x, y = data_loading.load_all_steps(runner.source, clients, batches, rows, augment)

@@ -113,10 +113,12 @@ def _factor_gradients(layer: Layer, x: Tensor, gradient: Tensor) -> list[tuple[T
     """Return each parameter's per-example gradients as rows, or as two factors whose rows' outer products they are."""
     weight: tuple[Tensor, Tensor | None]
     if isinstance(layer, nn.Linear):
-        weight, bias = (gradient, x), gradient
+        weight = (gradient, x)
+        bias = gradient
     else:
         rows = torch.bmm(gradient.flatten(2), _extract_patches(layer, x).transpose(1, 2))
-        weight, bias = (rows.reshape(len(x), -1), None), gradient.sum((2, 3))
+        weight = (rows.reshape(len(x), -1), None)
+        bias = gradient.sum((2, 3))
     return [weight] if layer.bias is None else [weight, (bias, None)]
 
 

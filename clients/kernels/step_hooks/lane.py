@@ -79,8 +79,10 @@ class LaneInputs:
         clients: Ids,
         round: int,
     ) -> None:
-        self.runner, self.clients = runner, clients
-        self.adjustments, self._params = adjustments, params
+        self.runner = runner
+        self.clients = clients
+        self.adjustments = adjustments
+        self._params = params
         self.rounds = adjustments.get_rounds_for_rng_seed(round)
         self.batch_hooks = find_hook_methods(adjustments.step_hooks, "adjust_batch")
         self.loss_hooks = find_hook_methods(adjustments.step_hooks, "adjust_loss")
@@ -173,7 +175,9 @@ class LaneInputs:
     @cached_property
     def fixed_entries(self) -> Tensor | None:
         """(C, d) which parameters do not train, or None if all do."""
-        mask, frozen, layout = self.adjustments.mask, self.adjustments.frozen, self.runner.layout
+        mask = self.adjustments.mask
+        frozen = self.adjustments.frozen
+        layout = self.runner.layout
         if mask is None and not frozen:
             return None
         fixed = self._copy_to_device(np.repeat([k in frozen for k in range(len(layout.sizes))], layout.sizes))

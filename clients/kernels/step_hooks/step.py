@@ -105,7 +105,9 @@ class Step:
 
     def compute_gradient_tensors(self) -> tuple[Tensor, list[Tensor]]:
         """Like `compute_gradient` with all hooks, but return one gradient for each parameter tensor."""
-        model, runner, hooks = self.get_model(), self.lane.runner, self.lane.gradient_hooks
+        model = self.get_model()
+        runner = self.lane.runner
+        hooks = self.lane.gradient_hooks
         if hooks or runner.work.accumulate > 1 or not self.x.shape[0] or not isinstance(model, ModuleModel):
             loss, flat = self.compute_gradient(hooks)
             # A hook may return a tensor that it needs again, and the optimizer overwrites the gradients.
@@ -116,7 +118,8 @@ class Step:
         return loss, make_gradients_writable(gradients) if runner.is_custom else gradients
 
     def _compute_replaced_gradient(self, methods: list[HookMethod]) -> tuple[Tensor, Tensor]:
-        step, model = self.copy_with(losses=[]), self.get_model()
+        step = self.copy_with(losses=[])
+        model = self.get_model()
         zeros = torch.zeros_like(model.read_params().detach())
         gradient = step._run_gradient_hooks(methods, zeros, None)
         # What loss hooks report describes the whole batch.
@@ -137,7 +140,8 @@ class Step:
         return gradient
 
     def _differentiate_batch(self) -> tuple[Tensor, Tensor]:
-        model, work = self.get_model(), self.lane.runner.work
+        model = self.get_model()
+        work = self.lane.runner.work
         if not len(self.x):
             params = model.read_params().detach()
             return params.new_zeros(()), torch.zeros_like(params)
@@ -220,7 +224,8 @@ class Step:
 
     def _complete(self, params: Any) -> Tensor:
         """Return flat parameters of the whole model, given these or the shared ones."""
-        layout, shared = self.lane.runner.layout, self.lane.shared_indices
+        layout = self.lane.runner.layout
+        shared = self.lane.shared_indices
         device = self.x.device
         flat = params if type(params) is Tensor and params.device == device else torch.as_tensor(params, device=device)
         if shared is not None and flat.shape == shared.shape:
@@ -325,7 +330,8 @@ class Step:
         return shared.to(own.dtype) if indices is None else own.index_copy(0, indices, shared.to(own.dtype))
 
     def split(self, vector: Tensor) -> dict[str, Tensor]:
-        layout, roles = self.lane.runner.layout, self.lane.roles
+        layout = self.lane.runner.layout
+        roles = self.lane.roles
         if roles is not None and vector.shape[-1] == roles.shared.size:
             layout = roles.shared
         return split_into_named_tensors(layout, vector)
@@ -374,7 +380,8 @@ class Step:
         return self._sum_clipped_by_example(bound) if total is None else total
 
     def _sum_clipped_by_layer(self, bound: float) -> Tensor | None:
-        lane, model = self.lane, self.get_model()
+        lane = self.lane
+        model = self.get_model()
         is_plain = not lane.loss_hooks and lane.fixed_entries is None and isinstance(model, ModuleModel)
         # User code might mix a batch's examples, so only built-in models take the single pass.
         is_built_in = not lane.runner.is_custom and lane.runner.can_vmap
@@ -418,7 +425,8 @@ class Step:
 
     def _differentiate_examples(self, alone: StepModel) -> tuple[Tensor, Tensor]:
         """Return each example's loss and gradient."""
-        runner, result = self.lane.runner, None
+        runner = self.lane.runner
+        result = None
         if runner.can_vmap and len(self.x) > 1:
             model = FunctionalModel(runner.module, runner.recorder, runner.layout, self.params, is_vmapped=True)
             result = self.lane.try_vmap("examples", partial(self._differentiate_example, model), self.x, self.y)
@@ -454,7 +462,8 @@ class Step:
         if not are_integers or ((chosen < 0) | (chosen >= count)).any():
             raise ValueError(f"the positions must be a list of integers from 0 to {count - 1}, got {chosen}")
         chosen = chosen.astype(np.int64)
-        x, y = self.x[:0], self.y[:0]
+        x = self.x[:0]
+        y = self.y[:0]
         if len(chosen):
             x, y = self.lane.runner.read_examples(self.client, chosen, self.round, self.number)
         step = self.copy_with(x=x.to(self.x), y=y.to(self.y), known_positions=chosen, reports={}, prediction=None)
@@ -474,7 +483,8 @@ class Step:
         return rng.create_generator(self.lane.runner.seed, name, self.client, self.round, self.number * per_step)
 
     def draw_normal(self, size: int, purpose: str = "") -> Tensor:
-        generator, device = self.generator(purpose), self.x.device
+        generator = self.generator(purpose)
+        device = self.x.device
         if device.type == "cpu" or not self._uses_chunks:
             return as_readonly_tensor(generator.standard_normal(size, np.float32), device)
         seeded = torch.Generator(device).manual_seed(int(generator.integers(2**63)))
@@ -500,7 +510,8 @@ class _Tensors(Mapping[str, Tensor]):
     """Converts the arrays that a hook reads, and no others."""
 
     def __init__(self, arrays: Mapping[str, Any], convert: Callable[[Any], Tensor]) -> None:
-        self._arrays, self._convert = arrays, convert
+        self._arrays = arrays
+        self._convert = convert
 
     def __getitem__(self, name: str) -> Tensor:
         if name not in self._arrays:

@@ -52,7 +52,9 @@ class HookedStepper:
         add_callback: Callable[[StepFunction], StepFunction],
     ) -> None:
         runner = hooks.runner
-        self._hooks, self._batches, self._rows = hooks, batches, order.tolist()
+        self._hooks = hooks
+        self._batches = batches
+        self._rows = order.tolist()
         self._own_step = add_callback(own_step)
         self._general_step = add_callback(self._step_with_autograd)
         self._number = 0
@@ -101,7 +103,8 @@ class HookedStepper:
     def _step_with_autograd(
         self, stacked: StackedClientParameters, batch: LocalStepMinibatches, update: OptimizerStepSettings
     ) -> Tensor:
-        layout, count = self._hooks.runner.layout, len(self._steps)
+        layout = self._hooks.runner.layout
+        count = len(self._steps)
         if (
             not self._may_vmap
             and update.is_heavy_ball
@@ -156,7 +159,8 @@ class HookedStepper:
         return load
 
     def _differentiate_together(self, params: Tensor, group: list[int]) -> tuple[Tensor, Tensor] | None:
-        hooks, steps = self._hooks, [self._steps[k] for k in group]
+        hooks = self._hooks
+        steps = [self._steps[k] for k in group]
         if not self._may_vmap or hooks.replaces_gradient or len(group) < MIN_VMAP_CLIENTS or not len(steps[0].x):
             return None
         runner = hooks.runner

@@ -94,7 +94,8 @@ class SequenceBuilder(TableBuilder):
     def _add_recurrent(self, layer: nn.RNNBase, value: int, result: tuple[Tensor, Any], name: str) -> None:
         """Add a row for each layer and direction, and rows that collect their final states."""
         append = partial(self._append, name)
-        steps, units = self._get_shape(value)[0], layer.hidden_size
+        steps = self._get_shape(value)[0]
+        units = layer.hidden_size
         finals = []
         for depth in range(layer.num_layers):
             if depth and layer.training and layer.dropout:
@@ -119,7 +120,8 @@ class SequenceBuilder(TableBuilder):
         inputs, state, all_steps = call.args
         if not type(inputs) is type(state) is nn.Linear:
             raise UnsupportedError(f"{name} is supported only with plain linear layers")
-        steps, units = self._get_shape(value)[0], state.in_features
+        steps = self._get_shape(value)[0]
+        units = state.in_features
         gru = ops.Recurrent("gru", inputs.weight, inputs.bias, state.weight, state.bias)
         value = self._append(name, gru, [value], (steps, units))
         return value if all_steps else self._append(name, ops.SelectStep(steps - 1), [value], (units,))

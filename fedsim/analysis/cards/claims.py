@@ -80,16 +80,20 @@ def check_paper_claim(
 
 
 def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> PaperClaimResult:
-    low, high = difference.low, difference.high
+    low = difference.low
+    high = difference.high
     if difference.count < 2:
         reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
         return PaperClaimResult(claim, "undecided", difference, reason)
     if claim.comparison_kind == "within":
-        holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
+        holds = -claim.by <= low and high <= claim.by
+        fails = low > claim.by or high < -claim.by
     elif claim.comparison_kind == "above":
-        holds, fails = low > claim.by, high <= claim.by
+        holds = low > claim.by
+        fails = high <= claim.by
     else:
-        holds, fails = high < -claim.by, low >= -claim.by
+        holds = high < -claim.by
+        fails = low >= -claim.by
     excluded = seeds - difference.count
     note = f"{excluded} seed{'s' * (excluded > 1)} without a value excluded" if excluded else ""
     return PaperClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", difference, note)

@@ -23,7 +23,10 @@ from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
 from fedsim.system.json_records import format_json_records
 
-JSON_FILE, HTML_FILE, PNG_FILE, SVG_FILE = "card.json", "report.html", "curves.png", "curves.svg"
+JSON_FILE = "card.json"
+HTML_FILE = "report.html"
+PNG_FILE = "curves.png"
+SVG_FILE = "curves.svg"
 TEX_FILE = "card.tex"
 CARD_FORMAT = VersionedFormat("card result")
 
@@ -41,7 +44,8 @@ def read_card_json(folder: Path) -> dict[str, Any]:
 
 def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     """Write the results of reproducing a paper's experiment: card.json, report.html, and the curves as PNG and SVG."""
-    folder, title = result.folder, result.card.title
+    folder = result.folder
+    title = result.card.title
     content = format_json_records(to_json_types({KEY: CARD_FORMAT.version, **result.as_json()}))
     notes = list_caveats(result.results, *result.card.shown_columns, GENERAL)
     if paper := stack_for_paper(result.summary_tables):

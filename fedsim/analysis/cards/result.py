@@ -192,7 +192,8 @@ class PaperReproductionResult:
     @property
     def provenance_table(self) -> Table:
         """A table of the source paper and code, the differences from the paper, the seeds and the running time."""
-        source, hours = self.card.source, self.card.hours
+        source = self.card.source
+        hours = self.card.hours
         expected = hours.quick if self.quick else hours.full
         rows = [("paper", source.paper), ("code", source.code), ("commit read", source.commit)]
         rows += [("our choice", text) for text in self.card.ours]

@@ -7,7 +7,10 @@ from fedsim.analysis.phase.map import PhaseMap
 from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.views.phase import chart_phase_map
 
-CSV_FILE, BORDERS_FILE, PNG_FILE, PDF_FILE = "phase.csv", "borders.csv", "phase.png", "phase.pdf"
+CSV_FILE = "phase.csv"
+BORDERS_FILE = "borders.csv"
+PNG_FILE = "phase.png"
+PDF_FILE = "phase.pdf"
 
 
 def write_phase_diagram_files(phase_map: PhaseMap) -> None:

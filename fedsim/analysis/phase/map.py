@@ -235,11 +235,9 @@ def _abbreviate_best_strategy_in_cell(cell: PhaseDiagramCell, letters: Mapping[s
 
 
 def _build_update_error_table_row(phase_map: PhaseMap, cell: PhaseDiagramCell, label: str) -> dict[str, Any]:
-    errors, error, margin = (
-        cell.errors[label],
-        cell.compute_mean_update_error(label),
-        cell.error_ratios_to_best_strategy.get(label),
-    )
+    errors = cell.errors[label]
+    error = cell.compute_mean_update_error(label)
+    margin = cell.error_ratios_to_best_strategy.get(label)
     return {
         phase_map.x.key: cell.x,
         phase_map.y.key: cell.y,

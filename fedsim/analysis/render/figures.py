@@ -39,7 +39,8 @@ def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: floa
 
     texts = (render_text(table, int(14.5 * width)) for table in tables)
     lines = [(line, "normal" if k else "bold") for text in texts for k, line in enumerate([*text.splitlines(), ""])]
-    figure, file = NotebookFigure((width, LINE_HEIGHT * len(lines))), io.BytesIO()
+    figure = NotebookFigure((width, LINE_HEIGHT * len(lines)))
+    file = io.BytesIO()
     for row, (line, weight) in enumerate(lines):
         figure.text(
             0.02, 1 - row / len(lines), line, va="top", size=7.8, family="monospace", weight=weight, parse_math=False

@@ -88,7 +88,8 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
     >>> "<h1>Results</h1>" in page("Results", [])
     True
     """
-    labels, caption = collect_styles(panels), describe_panel_bands(panels)
+    labels = collect_styles(panels)
+    caption = describe_panel_bands(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
         f'<li><button type="button" aria-pressed="true" data-curve="{k}" {format_style(k)}>{sample}'

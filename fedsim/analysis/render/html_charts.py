@@ -48,10 +48,12 @@ class ChartAxis:
 
     def place(self, values: Any) -> Vector:
         """Map data values to positions along a chart's axis: 0 at its low end and 1 at its high end."""
-        points, limits = np.asarray(values, np.float64), np.array([self.low, self.high])
+        points = np.asarray(values, np.float64)
+        limits = np.array([self.low, self.high])
         if self.log:
             with np.errstate(divide="ignore", invalid="ignore"):
-                points, limits = np.log10(points), np.log10(limits)
+                points = np.log10(points)
+                limits = np.log10(limits)
         return np.asarray((points - limits[0]) / (limits[1] - limits[0]), np.float64)
 
     def compute_ticks(self, max_ticks: int = 6) -> list[tuple[float, str]]:
@@ -150,7 +152,8 @@ def render_forest_plot(panel: ForestPlot, labels: Mapping[str, int]) -> str:
         *(end for difference in panel.rows.values() for end in (difference.low, difference.mean, difference.high)),
     ]
     x = ChartAxis.from_values(np.array(ends))
-    zero, rows = 100 * float(x.place(0.0)), []
+    zero = 100 * float(x.place(0.0))
+    rows = []
     for row, (label, difference) in enumerate(panel.rows.items()):
         k = format_style(labels.get(label, row))
         low, mean, high = (100 * float(x.place(value)) for value in (difference.low, difference.mean, difference.high))

@@ -57,7 +57,8 @@ def _write_table(table: Table) -> Iterator[str]:
         notes += [f"{name}: {'; '.join(map(str, cells))}." for name, *cells in more.rows]
     yield from (f"% {escape_latex(note)}" for note in notes if note)
     yield from (r"% Needs \usepackage{booktabs} in the preamble.", r"\begingroup", r"\def\results{%")
-    stub, count = table.stub, len(table.header)
+    stub = table.stub
+    count = len(table.header)
     yield from (rf"\begin{{tabular}}{{@{{}}{'l' * stub}{'c' * (count - stub)}}}", r"\toprule")
     for spans in [*table.list_spans()][:-1]:
         yield _join([""] * stub + [rf"\multicolumn{{{width}}}{{c}}{{{escape_latex(text)}}}" for text, width in spans])

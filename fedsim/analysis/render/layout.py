@@ -101,7 +101,8 @@ class NotebookFigure(Figure):
 
 def save_figure(figure: Figure, kind: str, title: str = "", style: dict[Any, Any] = STYLE) -> bytes:
     """Return a figure's file. It has no date, so the same input gives the same bytes."""
-    file, date = io.BytesIO(), {"pdf": {"CreationDate": None}, "svg": {"Date": None}}.get(kind, {})
+    file = io.BytesIO()
+    date = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}.get(kind, {})
     with rc_context(style):
         # `savefig` would draw the whole figure twice, the first time only to lay it out.
         if engine := figure.get_layout_engine():
@@ -147,11 +148,13 @@ def _draw_grid(
     panels: Sequence[Picture], heading: str | None, columns: int, width: float, row_height: float, zoom: float = 1.0
 ) -> Figure:
     """Draw a heading, one legend, the charts and a caption. `zoom` enlarges a paper's text and lines."""
-    styles, rows = collect_styles(panels), max(1, ceil(len(panels) / columns))
+    styles = collect_styles(panels)
+    rows = max(1, ceil(len(panels) / columns))
     legend_columns = _count_legend_columns([*styles], width / zoom)
     caption = describe_panel_bands(panels, int(width / zoom / SMALL_CHARACTER_WIDTH))
     heading = fill(escape_control_characters(heading or ""), int(width / zoom / CHARACTER_WIDTH))
-    above, below = 0.2 * zoom * len(heading.splitlines()), 0.12 * zoom * len(caption.splitlines())
+    above = 0.2 * zoom * len(heading.splitlines())
+    below = 0.12 * zoom * len(caption.splitlines())
     legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) * bool(styles)
     height = row_height * rows + legend + above + below
     figure = NotebookFigure((width, height), DPI)
@@ -165,7 +168,8 @@ def _draw_grid(
         lines = [Line2D([], [], lw=1.2 * zoom, **get_line_style(style)) for style in styles.values()]
         place = _LEGEND_GAPS | {"loc": "upper center", "bbox_to_anchor": (0.5, 1 - above / height)}
         figure.legend(lines, [*styles], ncols=legend_columns, fontsize=LEGEND_POINTS * zoom, handlelength=1.7, **place)
-    grid, drawn = figure.add_gridspec(rows, columns), []
+    grid = figure.add_gridspec(rows, columns)
+    drawn = []
     for index, panel in enumerate(panels):
         fills_row = isinstance(panel, Plot) and panel is panels[-1]
         drawn.append((figure.add_subplot(grid[index:] if fills_row else grid[index]), panel))

@@ -27,7 +27,9 @@ AREA_COLORS = (
     "#CCC",
 )
 """For bars, such as the shares of labels: Paul Tol's "muted" scheme, which is safe for color-blind readers too."""
-TEXT_COLOR, AXIS_COLOR, GRID_COLOR = "#2B2B2B", "#9A9A9A", "#E8E8E8"
+TEXT_COLOR = "#2B2B2B"
+AXIS_COLOR = "#9A9A9A"
+GRID_COLOR = "#E8E8E8"
 
 
 def split_style(style: int) -> tuple[int, int]:

@@ -168,7 +168,8 @@ class ComparisonStatistics:
 
     def _describe_methods(self) -> dict[str, Method]:
         names = {label: self.paper_names.get(label, label) for label in self.labels}
-        styles, methods = assign_styles(names.values(), self.styles), {}
+        styles = assign_styles(names.values(), self.styles)
+        methods = {}
         begun = {entry.label for entry in self.entries if entry.outcome.status != NOT_RUN}
         for label, name in names.items():
             preparation = describe_preparation(label, self.strategies[label], self.tuning)
@@ -276,7 +277,8 @@ class ComparisonStatistics:
             curves = [curve for label in self.labels for curve in self.series(measure.metric, label)]
             first = [values[0] for rounds, values in curves if rounds[0] == 0 or not self.runs_missing_from_database]
             if final_means and first and np.isfinite(first).all():
-                higher, start = measure.better_direction == "higher", float(np.mean(first))
+                higher = measure.better_direction == "higher"
+                start = float(np.mean(first))
                 improvement = (max(final_means) if higher else min(final_means)) - start
                 level = start + 0.95 * improvement
                 if improvement and (level > max(first) if higher else level < min(first)):
@@ -294,7 +296,8 @@ class ComparisonStatistics:
         """
         if self.target is None:
             return {}
-        higher, metric = higher_is_better(self.target.metric), self.target.metric
+        higher = higher_is_better(self.target.metric)
+        metric = self.target.metric
         curves = {
             label: {run.seed: curve for run in runs if (curve := self._results.read_curve(run, metric))}
             for label, runs in self._results.groups.items()

@@ -121,7 +121,8 @@ def compute_confidence_band(
     rounds, values = align_curves_by_round(series, is_finished=is_finished)
     if keep_last and max_points and len(rounds) > max_points:
         middles, means = downsample_by_mean(rounds[:-1], values[:, :-1], max_points - 1)
-        middles, values = np.append(middles, rounds[-1]), np.hstack([means, values[:, -1:]])
+        middles = np.append(middles, rounds[-1])
+        values = np.hstack([means, values[:, -1:]])
     else:
         middles, values = downsample_by_mean(rounds, values, max_points or len(rounds))
     finite = np.isfinite(values)
@@ -137,14 +138,17 @@ def compute_confidence_band(
     elif kind == "quartiles" and len(count):
         ordered = np.sort(np.where(finite, values, np.inf), axis=0)
         # Rounding outward gives the range of up to four seeds.
-        skipped, columns = (count - 1) // 4, np.arange(len(count))
-        low, high = ordered[skipped, columns], ordered[count - 1 - skipped, columns]
+        skipped = (count - 1) // 4
+        columns = np.arange(len(count))
+        low = ordered[skipped, columns]
+        high = ordered[count - 1 - skipped, columns]
     else:
         half_width = np.sqrt(squares / degrees_of_freedom)
         if kind == "ci":
             quantiles = np.array([compute_t_critical_value(n, level) for n in range(len(series) + 1)])[count]
             half_width = quantiles * np.sqrt(squares / degrees_of_freedom / count)
-        low, high = mean - half_width, mean + half_width
+        low = mean - half_width
+        high = mean + half_width
     has_band = (count > 1) & (kind != "none")
     low, high = (np.where(has_band, end, np.nan) for end in (low, high))
     return ConfidenceBand(middles, mean, low, high, count.astype(np.int64), kind)

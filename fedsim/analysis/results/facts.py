@@ -79,7 +79,8 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
     if metric in {*MAIN_METRICS} - {"consensus_distance"} or (
         re.fullmatch("test_.*|personal_.*_mean", metric) and get_metric_or_placeholder(metric).better
     ):
-        curves, final = results.read_curves(metric, label), results.read_values(metric, label)
+        curves = results.read_curves(metric, label)
+        final = results.read_values(metric, label)
         ends = {seed: (values[0] if rounds[0] == 0 else nan, final[seed]) for seed, (rounds, values) in curves.items()}
         if text := describe_collapsed_seeds(metric, ends):
             yield f"{results.get_title(metric)} {text}"

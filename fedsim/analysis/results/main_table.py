@@ -178,7 +178,8 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     ScenarioError : a key or metric is unknown, or a cell would average runs that differ in more than the seed.
     """
     row_keys, column_keys = _choose_keys(runs, options)
-    keys, split = [*row_keys, *column_keys], len(row_keys)
+    keys = [*row_keys, *column_keys]
+    split = len(row_keys)
     groups = runs.group(keys)
     _reject_mixed_groups(groups)
     picked = {place: pick_run_per_seed(members) for place, members in groups.items()}
@@ -317,7 +318,8 @@ def _summarize(samples: Mapping[int, Sample], scale: float, spread: str, expecte
 
 def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[RecordedRun]]) -> str:
     """Fill in the statistics that compare cells, and return the baseline's name."""
-    keys, split = [*table.row_keys, *table.column_keys], len(table.row_keys)
+    keys = [*table.row_keys, *table.column_keys]
+    split = len(table.row_keys)
     side = range(split, len(keys)) if METHOD in table.column_keys else range(split)
     compared = [k for k in side if keys[k].partition(".")[0] == METHOD or keys[k] == "name"] or list(side)
     if table.options.rank and METHOD in table.column_keys:
@@ -374,7 +376,8 @@ def _rank_cells(cells: Sequence[Cell], better: str | None) -> None:
     sign = -1 if better == "higher" else 1
     # Twelve digits, so that the order of a sum decides no tie.
     scores = [(cell.share_lost, float(f"{sign * cell.mean:.12g}") if cell.values else 0.0) for cell in ranked]
-    first, counts = dict[tuple[float, float], int](), Counter(scores)
+    first = dict[tuple[float, float], int]()
+    counts = Counter(scores)
     for position, score in enumerate(sorted(scores)):
         first.setdefault(score, position)
     for cell, score in zip(ranked, scores, strict=True):
@@ -392,14 +395,16 @@ def _test_against(baseline: str, cells: Mapping[str, Cell], measure: Measure) ->
         paired = PairedRounds(complete, baseline, reached)
     for name, difference in paired.differences.items():
         cell = cells[name]
-        cell.p_value, cell.p_holm = difference.p_value, paired.p_holm[name]
+        cell.p_value = difference.p_value
+        cell.p_holm = paired.p_holm[name]
         cell.is_worse = measure.better == ("lower" if difference.mean > 0 else "higher")
         if measure.target is not None and difference.count and cell.mean:
             cell.speedup = cells[baseline].mean / cell.mean
 
 
 def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str]:
-    options, cells = table.options, [cell for row in table.cells for cell in row]
+    options = table.options
+    cells = [cell for row in table.cells for cell in row]
     percent = {column.measure for column in table.columns if column.scale == 100}
     shown = "; ".join(f"{m.title}{' (%)' * (m in percent)} {m.description}" for m in table.measures)
     spread = {

@@ -19,7 +19,9 @@ from fedsim.metrics.registry import check_target_in_metric_range, get_display_na
 from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.queries import Series
 
-DIVERGED, UNREACHED, ENDED_EARLY = "diverged", "unreached", "ended earlier"
+DIVERGED = "diverged"
+UNREACHED = "unreached"
+ENDED_EARLY = "ended earlier"
 _UNITS = {"": 1, "s": 1, "min": 60, "h": 3600, "b": 1, "kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12}
 _UNITS |= {"kib": 2**10, "mib": 2**20, "gib": 2**30}
 _BUDGET_UNITS = {
@@ -175,7 +177,8 @@ class Measure:
             spent = measure_spending(self.runs, run, [axis], rounds)
             if spent is None or spent[0] > limit:
                 return Sample(problem=NOT_MEASURED)
-            rounds, values = rounds[spent <= limit], values[spent <= limit]
+            rounds = rounds[spent <= limit]
+            values = values[spent <= limit]
             if spent[-1] < limit:
                 problem = ENDED_EARLY
             elif axis == "round" and rounds[-1] != limit:

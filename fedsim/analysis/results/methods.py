@@ -70,7 +70,8 @@ def name_run_folder(label: str) -> str:
     >>> name_run_folder("fedstale:beta=0.3-seed1"), name_run_folder("x" * 99 + "-seed12")[-9:]
     ('fedstale-beta-0.3-seed1', 'xx-seed12')
     """
-    name, seed = slugify(label), re.search(r"seed\d+$", label)
+    name = slugify(label)
+    seed = re.search(r"seed\d+$", label)
     return name if seed is None or name.endswith(seed[0]) else f"{slugify(label[: seed.start()])}-{seed[0]}"
 
 

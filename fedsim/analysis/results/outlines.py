@@ -84,10 +84,13 @@ def read_moving_average(store: Store, row: RunRow, metric: str, window: int, *, 
     if row.round > LONG_RUN and _choose_rounds(store, _get_version(row), metric, POINTS):
         blocks = _read_sums(store, _get_version(row), metric)
         ends = (blocks.number.astype(np.int64) + 1) * BLOCK - 1
-        rounds, totals, sizes = np.minimum(ends, row.round), blocks.total, blocks.size
+        rounds = np.minimum(ends, row.round)
+        totals = blocks.total
+        sizes = blocks.size
     elif curve := queries.read_metric_curves(store, {(row.run, metric): -1}).get((row.run, metric)):
         rounds, totals = curve
-        ends, sizes = rounds, np.ones(len(rounds))
+        ends = rounds
+        sizes = np.ones(len(rounds))
     else:
         return None
     if is_scaled:

@@ -105,7 +105,8 @@ def paired_difference(values: Values, baseline: Values, level: float = CONFIDENC
     >>> result.mean, round(result.half_width, 3), round(result.p_value, 4)   # t = 3.464 with 2 degrees of freedom
     (2.0, 2.484, 0.0742)
     """
-    first, second = np.asarray(values, dtype=np.float64), np.asarray(baseline, dtype=np.float64)
+    first = np.asarray(values, dtype=np.float64)
+    second = np.asarray(baseline, dtype=np.float64)
     assert first.shape == second.shape, "both arrays need one value per seed"
     both = np.isfinite(first) & np.isfinite(second)
     differences = first[both] - second[both]
@@ -121,7 +122,8 @@ def _compute_t_test_p_value(differences: npt.NDArray[np.float64]) -> float:
     count = len(differences)
     if count < 2:
         return nan
-    mean, spread = float(differences.mean()), float(differences.std(ddof=1))
+    mean = float(differences.mean())
+    spread = float(differences.std(ddof=1))
     if spread <= ROUNDING * abs(mean):
         return 1.0 if mean == 0 else nan
     return float(2 * stdtr(count - 1, -abs(mean) / (spread / sqrt(count))))
@@ -267,7 +269,8 @@ def compute_extra_rounds_to_target(
     """
     if any(run.censored for run in (*runs, *baseline)):
         return paired_difference([], [])
-    rounds, baseline_rounds = [run.round for run in runs], [times * run.round for run in baseline]
+    rounds = [run.round for run in runs]
+    baseline_rounds = [times * run.round for run in baseline]
     observed = paired_difference(rounds, baseline_rounds)
     # A run may have reached the target in any round between two evaluations. The interval covers both extremes, and the
     # p-value assumes the rounds that make the two strategies most similar.
@@ -328,7 +331,8 @@ def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.f
 
     A run has a high score if it reached the target sooner than the other runs.
     """
-    rounds, reached = np.array([run.round for run in runs]), np.array([not run.censored for run in runs])
+    rounds = np.array([run.round for run in runs])
+    reached = np.array([not run.censored for run in runs])
     at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
     # In terms of survival analysis, the event is reaching the target. The score is the run's observed number of events
     # minus its expected number.
@@ -355,10 +359,8 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
         )
         return (1 + int(np.count_nonzero(np.abs(sums) >= extreme))) / (1 + len(sums))
     # Meet in the middle: enumerate the subsets of each half, and count the extreme pairs by binary search.
-    left, right = (
-        _compute_all_subset_sums(scores[: len(scores) // 2]),
-        _compute_all_subset_sums(scores[len(scores) // 2 :]),
-    )
+    left = _compute_all_subset_sums(scores[: len(scores) // 2])
+    right = _compute_all_subset_sums(scores[len(scores) // 2 :])
     count = 0
     for left_size, sums in enumerate(left):
         if 0 <= size - left_size < len(right):
@@ -370,9 +372,11 @@ def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> 
 
 def _compute_all_subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64]]:
     """Return the sums of all subsets of `scores`, grouped by the size of the subset."""
-    sums, sizes = np.zeros(1), np.zeros(1, np.int8)
+    sums = np.zeros(1)
+    sizes = np.zeros(1, np.int8)
     for score in scores:
-        sums, sizes = np.concatenate([sums, sums + score]), np.concatenate([sizes, sizes + 1])
+        sums = np.concatenate([sums, sums + score])
+        sizes = np.concatenate([sizes, sizes + 1])
     return [sums[sizes == size] for size in range(len(scores) + 1)]
 
 

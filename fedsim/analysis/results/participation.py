@@ -90,7 +90,8 @@ def compute_participation_grid(
     count = len(record.rounds)
     if count == 0 or num_clients == 0:
         return {"rounds": [], "clients": [], "share": [], "every": 1}
-    num_rows, num_columns = min(rows, num_clients), min(columns, count)
+    num_rows = min(rows, num_clients)
+    num_columns = min(columns, count)
     client_edges = np.array([num_clients * k // num_rows for k in range(num_rows + 1)], np.int64)
     round_edges = np.array([count * k // num_columns for k in range(num_columns + 1)], np.int64)
     row = np.searchsorted(client_edges, record.clients, side="right") - 1
@@ -114,7 +115,8 @@ def summarize_client_participation(store: Store, run: str, num_clients: int, off
     record = read_participants(store, run, num_clients, 1, 2**53)
     page = range(offset, min(num_clients, offset + limit))
     in_page = (record.clients >= offset) & (record.clients < offset + len(page))
-    which, when = record.clients[in_page] - offset, record.rounds[record.round_indices[in_page]]
+    which = record.clients[in_page] - offset
+    when = record.rounds[record.round_indices[in_page]]
     counts = np.bincount(which, minlength=len(page))
     latest = np.zeros(len(page), np.int64)
     np.maximum.at(latest, which, when)
@@ -143,7 +145,8 @@ def do_runs_differ_in_participants(first: RunResult, second: RunResult, *, all_r
 
     Pass `all_replied=True` if every selected client returned an update. This allows a faster check.
     """
-    first_summary, second_summary = first.summary, second.summary
+    first_summary = first.summary
+    second_summary = second.summary
     last = min(first_summary.get("rounds", 0), second_summary.get("rounds", 0))
     if not last:
         return False

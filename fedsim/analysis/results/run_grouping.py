@@ -38,7 +38,9 @@ IGNORED_SECTIONS = frozenset(
 ALWAYS_COMPARED_KEYS = ("evaluate.personal_epochs", "evaluate.personal_lr", "evaluate.held_out")
 """Keys in the ignored sections that still separate groups if set, because they define a method or change training."""
 
-MAX_YAML_LENGTH, MAX_YAML_NODES, MAX_YAML_DEPTH = 1_000_000, 20_000, 20
+MAX_YAML_LENGTH = 1_000_000
+MAX_YAML_NODES = 20_000
+MAX_YAML_DEPTH = 20
 SECTION_PATTERN = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
 """Matches a top-level section of a resolved scenario. Most sections repeat across runs, so parsing them is cached."""
 _OPTION_PATTERN = re.compile(r"^  [a-z0-9_]+:.*\n(?:  [ -].*\n)*", re.MULTILINE)
@@ -172,7 +174,8 @@ def _list_differing(settings: Sequence[Mapping[str, str]]) -> list[str]:
 
 
 def _join_settings(settings: Mapping[str, str], keys: Sequence[str]) -> str:
-    uses, parts = Counter(key.rpartition(".")[2] for key in keys), []
+    uses = Counter(key.rpartition(".")[2] for key in keys)
+    parts = []
     for key in (key for key in keys if settings.get(key, "null") not in ("null", "")):
         short = key.rpartition(".")[2]
         shown = short if uses[short] == 1 else key

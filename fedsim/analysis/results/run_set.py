@@ -153,7 +153,8 @@ class RecordedRun:
         """
         is_valid = is_measured(metric, self.row.summary)
         if is_valid and not is_global_model_untrained(self.row.summary):
-            final, shared = self.get_summary_section("final"), get_global_model_metric(metric)
+            final = self.get_summary_section("final")
+            shared = get_global_model_metric(metric)
             return shared if metric not in final and shared in final else metric
         data = self.client_evaluation.get("on")
         if is_valid:
@@ -403,7 +404,8 @@ class RunSet:
         groups = self.group_all(keys)
         for place, runs in groups.items():
             current = [run for run in runs if run.entry and run.entry.is_current and run.row.scenario]
-            studies, signatures = {Path(run.row.folder).parent for run in current}, {run.signature for run in current}
+            studies = {Path(run.row.folder).parent for run in current}
+            signatures = {run.signature for run in current}
             groups[place] = [
                 run
                 for run in runs
@@ -415,7 +417,9 @@ class RunSet:
 
     def describe_earlier_runs(self, keys: Sequence[str]) -> list[str]:
         """Return notes on the runs of a study's earlier calls that grouping by `keys` leaves out or includes."""
-        kept, keys_that_differ, count = self.group(keys), dict[str, None](), 0
+        kept = self.group(keys)
+        keys_that_differ = dict[str, None]()
+        count = 0
         for place, runs in self.group_all(keys).items():
             if len(runs) > len(kept[place]):
                 count += len(runs) - len(kept[place])

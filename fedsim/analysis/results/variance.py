@@ -73,7 +73,8 @@ def average_recent_rounds(curve: Series) -> Series:
     [1.0, 2.0, 6.0]
     """
     rounds, values = curve
-    totals, counts = np.array(values, np.float64), np.ones(len(rounds))
+    totals = np.array(values, np.float64)
+    counts = np.ones(len(rounds))
     # Differences of a cumulative sum would lose the small values of a run that converges.
     for lag in range(1, min(WINDOW, len(rounds))):
         is_recent = rounds[lag:] - rounds[:-lag] < WINDOW

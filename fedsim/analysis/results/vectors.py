@@ -121,7 +121,8 @@ def read_cluster_assignments(store: Store, run: str) -> ClientClusterAssignments
     by_round = store.vectors(run, "cluster")
     if not by_round or all((clusters <= 0).all() for clusters in by_round.values()):
         return None
-    trees, leaves = store.vectors(run, "cluster_tree"), store.vectors(run, "cluster_leaves")
+    trees = store.vectors(run, "cluster_tree")
+    leaves = store.vectors(run, "cluster_leaves")
     last = max(trees, default=0)
     linkage = trees[last].reshape(-1, 4) if last else np.zeros((0, 4))
     cluster_ids = np.stack([*by_round.values()], axis=1).astype(np.int64)

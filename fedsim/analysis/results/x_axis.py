@@ -14,7 +14,8 @@ MetricSeries = tuple[Rounds, Vector]
 BYTES_UP = "bytes_up"
 TRAFFIC_METRICS = ("bytes_exchanged", BYTES_UP)
 """The metrics for the bytes that clients send. The first that a run reports is used; gossip runs report both."""
-TIME_AXIS, UPDATES_AXIS = "virtual_s", "client_updates"
+TIME_AXIS = "virtual_s"
+UPDATES_AXIS = "client_updates"
 
 
 def get_metric_for_axis(axis: str) -> str:
@@ -41,11 +42,13 @@ def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds
     totals = []
     for axis in axes:
         if curve := stored.get((run.row.run, get_metric_for_axis(axis))):
-            (at, spent), metric = curve, get_metric_or_placeholder(axis)
+            at, spent = curve
+            metric = get_metric_or_placeholder(axis)
             if metric.is_summable_over_rounds or axis == UPDATES_AXIS:
                 spent = np.cumsum(np.nan_to_num(spent))
             if at[0] > 0 and (metric.unit in ("bytes", "s") or axis == UPDATES_AXIS):
-                at, spent = np.insert(at, 0, 0), np.insert(spent, 0, 0)
+                at = np.insert(at, 0, 0)
+                spent = np.insert(spent, 0, 0)
             totals.append(np.interp(rounds, at, spent))
     return np.sum(totals, axis=0) if totals else None
 

@@ -71,7 +71,8 @@ class TrainingBudgetCurves:
     def tabulate_at_equal_budget(self, baseline: str) -> Table:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
         budget = self.max_budget_reached_by_all_runs
-        name, direction = get_display_name(self.metric), describe_if_higher_or_lower_is_better(self.metric)
+        name = get_display_name(self.metric)
+        direction = describe_if_higher_or_lower_is_better(self.metric)
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 

@@ -29,7 +29,8 @@ CurvePoints = tuple[Rounds, Vector, Vector]
 
 
 def _compute_score_percentiles(scores: ClientScores, kind: str) -> CurvePoints | None:
-    values, percent = scores.values[kind][scores.included[kind]], np.arange(0, 101, 2)
+    values = scores.values[kind][scores.included[kind]]
+    percent = np.arange(0, 101, 2)
     return (percent, percent.astype(np.float64), np.percentile(values, percent)) if len(values) else None
 
 
@@ -52,7 +53,8 @@ def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePo
     trained = np.flatnonzero(scores.included["client"])
     deciles = np.array_split(trained[np.argsort(scores.probabilities[trained], kind="stable")], _DECILES)
     members = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.included[kind][part]).any()}
-    values, shown = scores.values[kind].astype(np.float64), trained[scores.included[kind][trained]]
+    values = scores.values[kind].astype(np.float64)
+    shown = trained[scores.included[kind][trained]]
     values[shown] = _average_ties(scores.probabilities[shown], values[shown])
     x, y = (np.array([array[part].mean() for part in members.values()]) for array in (scores.probabilities, values))
     return (np.array([*members]), x, y) if members else None
@@ -218,7 +220,8 @@ def _average_curves_over_seeds(points: Sequence[CurvePoints], band: str) -> Conf
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, x_values, y_values) in enumerate(points):
-        x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = x_values, y_values
+        x[seed, keys.searchsorted(key)] = x_values
+        y[seed, keys.searchsorted(key)] = y_values
     return compute_band_at(np.nanmean(x, axis=0), y, band)
 
 

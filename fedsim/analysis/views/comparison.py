@@ -56,7 +56,8 @@ def find_score(comparison: ComparisonStatistics) -> ComparisonMetric | None:
 
 def build_answer(comparison: ComparisonStatistics) -> Table:
     """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
-    results, count = comparison._results, len(comparison.seeds)
+    results = comparison._results
+    count = len(comparison.seeds)
     main = find_score(comparison)
     if main is None:
         return Table("No run has a result", ("",), ())
@@ -106,7 +107,8 @@ def list_measured_tables(comparison: ComparisonStatistics) -> Iterator[tuple[str
 
 def _build_metric_table(comparison: ComparisonStatistics, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
-    paired, seeds = comparison._pair(partial(comparison.values, measure)), len(comparison.seeds)
+    paired = comparison._pair(partial(comparison.values, measure))
+    seeds = len(comparison.seeds)
     shown = [*tests, *["seeds"] * any(mean.count < seeds for mean in paired.intervals.values())]
     return build_metric_table(
         comparison._results, measure.metric, paired, period, shown, seeds, comparison.extra_metrics
@@ -129,7 +131,8 @@ def build_metric_table(
     ]
     direction = f"; {declaration.better} is better" if declaration.better else ""
     if not results.is_tested(metric, requested):
-        direction, shown = "; not ranked", {"seeds"} & {*shown}
+        direction = "; not ranked"
+        shown = {"seeds"} & {*shown}
     title = f"{results.get_title(metric)} ({period}{direction})"
     table = build_paired_table(title, paired, results.titles, shown, metric, seeds)
     return replace(table, notes=list_caveats({"": results}, metric))
@@ -137,7 +140,9 @@ def build_metric_table(
 
 def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     assert comparison.target is not None, "the comparison has no target"
-    target, names, rows = comparison.target, comparison._results.titles, []
+    target = comparison.target
+    names = comparison._results.titles
+    rows = []
     sign = "at least" if higher_is_better(target.metric) else "at most"
     remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
     for label in comparison.labels:
@@ -158,7 +163,8 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     header = ("", "median", "reached", versus, "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
     all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
-    censored, resolution = any(run.censored for run in all_runs), max(run.evaluation_interval for run in all_runs)
+    censored = any(run.censored for run in all_runs)
+    resolution = max(run.evaluation_interval for run in all_runs)
     remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
     name = get_display_name(target.metric)
     title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
@@ -178,10 +184,12 @@ def build_failed_or_empty_runs_table(comparison: ComparisonStatistics) -> Table 
 
 def build_paper_table(comparison: ComparisonStatistics) -> Table:
     """Return a table with one row per method and one column per metric."""
-    results, count = comparison._results, len(comparison.seeds)
+    results = comparison._results
+    count = len(comparison.seeds)
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
     for measure in comparison.measures:
-        unit, best = format_unit(measure.metric), find_significantly_best_strategy(comparison, measure)
+        unit = format_unit(measure.metric)
+        best = find_significantly_best_strategy(comparison, measure)
         summaries = comparison.summaries[measure.name].items()
         cells = [replace(format_cell(own.interval, measure.metric), bold=label == best) for label, own in summaries]
         columns.append(
@@ -209,7 +217,8 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
 
 def build_paper_frame(comparison: ComparisonStatistics) -> pd.DataFrame:
     """Return the paper's table by label, with unrounded means, intervals and a flag for the best."""
-    frame, names = comparison.table.copy(), ["seeds"]
+    frame = comparison.table.copy()
+    names = ["seeds"]
     for measure in comparison.measures:
         frame[f"{measure.name}_best"] = frame.index == find_significantly_best_strategy(comparison, measure)
         names += [measure.name + end for end in ("", "_low", "_high", "_seeds", "_best")]
@@ -245,7 +254,9 @@ def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellT
 
 def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
-    results, labels, target = comparison._results, comparison.labels, comparison.target
+    results = comparison._results
+    labels = comparison.labels
+    target = comparison.target
     measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}
     scores = [name for name in measures if higher_is_better(name)]
     if any(name.startswith("personal_") for name in scores):  # The per-client plots show the others.

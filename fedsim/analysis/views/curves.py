@@ -97,7 +97,8 @@ class MetricCurvesFigure:
         """The methods' runs by panel, and by their value of the setting on the x axis, or "" without one."""
         shown = [key for key in (*self._panel_keys, self._x_key) if key is not None]
         labels = self.runs.name_series([key for key in shown if key != METHOD])
-        groups, panels = self.runs.group_all(self._panel_keys), {}
+        groups = self.runs.group_all(self._panel_keys)
+        panels = {}
         for place in self.runs.order(self._panel_keys, groups):
             by_label: dict[Coordinates, list[RecordedRun]] = {}
             for run in (run for run in groups[place] if run.row.run in labels):
@@ -143,7 +144,8 @@ class MetricCurvesFigure:
             positions = [float(value) for value in values]
             is_log = max(positions, default=0) >= 10 * min(positions, default=0) > 0
         except ValueError:
-            positions, is_log = [float(index) for index in range(len(values))], False
+            positions = [float(index) for index in range(len(values))]
+            is_log = False
         if self.config.xlim is not None and self.config.xlim[0] <= 0:
             is_log = False
         label = shorten_key(self._x_key) if self.config.xlabel is None else self.config.xlabel

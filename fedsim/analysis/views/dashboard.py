@@ -93,7 +93,8 @@ class Drawing:
             (run.row, name) for run in seeds if (name := run.choose_metric(metric, any_data=not self.is_compared))
         ]
         declaration = runs.define(metric)
-        window, is_variance = self._choose_window(runs, declaration), is_estimate(declaration)
+        window = self._choose_window(runs, declaration)
+        is_variance = is_estimate(declaration)
         if is_variance:
             wanted = [(row, PROBED_VARIANCE if row.run in runs.probed else name) for row, name in wanted]
         is_scaled = is_variance and self.is_compared

@@ -64,7 +64,8 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
     if key.endswith(SUFFIX):
         latest = {tag: float(value) for tag in sorted(curves, key=len) for value in curves[tag].mean[-1:]}
         return Bars(declaration.display_name, latest, AXIS, ("at the latest evaluation",))
-    title, notes = declaration.display_name, [declaration.meaning.replace("`", "")]
+    title = declaration.display_name
+    notes = [declaration.meaning.replace("`", "")]
     notes += [reason.replace("`", "") for reason in runs.find_doubts(key).values()]
     if key.endswith("_mean") and len(names) > 1:
         title = re.sub(r",? mean\b", "", title)
@@ -97,7 +98,8 @@ def chart_details(store: Store, results: Results) -> Iterator[Picture | Bars]:
 
 def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, has_estimate: bool) -> Table:
     """Return the latest values of the main metrics among `charts`, and the run's speed."""
-    row, privacy = run.row, run.get_summary_section("privacy")
+    row = run.row
+    privacy = run.get_summary_section("privacy")
     wanted = [(row.run, name) for name in (*_HEADLINES, "dp_epsilon_mean") if name in charts]
     latest = {name: value for (_, name), value in read_latest_metric_values(store, wanted).items()}
     recent = read_metric_curves(store, {(row.run, n): row.round - WINDOW for n in ("round_s", "sampling_variance")})
@@ -109,7 +111,8 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
         latest["sampling_variance"] = float(values[-1])
         notes["sampling_variance"] = f"round {rounds[-1]}{FROM_PROBE}"
     elif has_estimate and "sampling_variance" in means:
-        latest["sampling_variance"], notes["sampling_variance"] = means["sampling_variance"], AVERAGED
+        latest["sampling_variance"] = means["sampling_variance"]
+        notes["sampling_variance"] = AVERAGED
         if runs.find_doubts("sampling_variance"):
             notes["sampling_variance"] += ", unreliable"
         elif not row.summary:

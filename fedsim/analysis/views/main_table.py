@@ -87,7 +87,8 @@ def _list_statistics(table: MainTable, *, with_marks: bool) -> Iterator[tuple[tu
     """Yield ((column values..., metric, statistic), a value for each row), unrounded."""
     marks = {}
     for index, column in enumerate(table.columns):
-        cells, measure = [row[index] for row in table.cells], column.measure
+        cells = [row[index] for row in table.cells]
+        measure = column.measure
         statistics: dict[str, list[Any]] = {"mean": [cell.mean for cell in cells]}
         if table.options.spread != "none":
             statistics[table.options.spread] = [cell.spread for cell in cells]

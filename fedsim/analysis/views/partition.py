@@ -11,17 +11,20 @@ from fedsim.data.partition_summary import PartitionSummary
 
 MAX_BARS = 200
 """The maximum number of bars in the plot. With more clients, adjacent clients share a bar."""
-MAX_NAMED_CLIENTS, MAX_NAMED_LABELS = 50, 10
+MAX_NAMED_CLIENTS = 50
+MAX_NAMED_LABELS = 10
 
 
 def chart_partition(summary: PartitionSummary, title: str) -> list[Plot]:
     """Return each client's size, and its label distribution beside that of all data."""
     order = np.lexsort((-summary.label_shares.max(axis=1), summary.label_shares.argmax(axis=1)))
-    count, total = len(order), len(summary.num_examples)
+    count = len(order)
+    total = len(summary.num_examples)
     bars = np.split(order, np.linspace(0, count, min(count, MAX_BARS) + 1).round().astype(int)[1:-1])
     width = 0.84 if len(bars) <= 100 else 1.0
     left = np.arange(len(bars)) - width / 2
-    overall_left, overall_width = 1.02 * len(bars) - 0.5, max(width, 0.025 * len(bars))
+    overall_left = 1.02 * len(bars) - 0.5
+    overall_width = max(width, 0.025 * len(bars))
     names = map(str, summary.sampled_clients[order]) if count <= MAX_NAMED_CLIENTS else ()
     x = AxisOptions(
         f"{count:,} of {total:,} " * (count < total)
@@ -39,7 +42,8 @@ def chart_partition(summary: PartitionSummary, title: str) -> list[Plot]:
 
     shares = np.array([*(summary.label_shares[bar].mean(axis=0) for bar in bars), summary.overall_label_shares]).T
     bottoms = shares.cumsum(axis=0) - shares
-    lefts, widths = [*left, overall_left], [*[width] * len(bars), overall_width]
+    lefts = [*left, overall_left]
+    widths = [*[width] * len(bars), overall_width]
     stack = [Boxes(lefts, widths, bottoms[k], shares[k], str(k), k) for k in range(len(shares))]
     if len(shares) > MAX_NAMED_LABELS:
         stack = [Boxes(lefts, widths, bottoms, shares, shades=np.indices(shares.shape)[0].ravel())]

@@ -25,7 +25,8 @@ FULL_COLOR_RATIO = 3.0
 def chart_phase_map(phase_map: PhaseMap) -> TileMap:
     """Return the best strategy of each cell, with a mark for each training run that tested it."""
     names = {label: (phase_map.paper_names or {}).get(label, label) for label in phase_map.strategies}
-    styles, tiles = assign_styles(names.values()), {}
+    styles = assign_styles(names.values())
+    tiles = {}
     for cell in phase_map.cells:
         ratios = (trial.log_distance_ratio for trial in phase_map.trials if trial.cell is cell)
         marks = "".join("●" if ratio.mean < 0 else "×" for ratio in ratios if ratio.count)

@@ -22,7 +22,9 @@ from fedsim.participation.trace_fitting import AvailabilityMatrix
 from fedsim.participation.traces.options import UNIT_S
 from fedsim.participation.traces.statistics import LogSummary, choose_unit
 
-MAX_BINS, MAX_LABELS, MAX_POINTS = 60, 20, 400
+MAX_BINS = 60
+MAX_LABELS = 20
+MAX_POINTS = 400
 MAX_TIMELINE_CLIENTS = 40
 """The maximum number of clients in the timeline of training jobs."""
 MAX_SCATTER_POINTS = 5000

@@ -46,13 +46,15 @@ def _format_cells(one: Preparation) -> tuple[str, str, str]:
 
 def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:
     """Return every trial's score, under the methods' names."""
-    table, names = tuning.as_table(), results.titles
+    table = tuning.as_table()
+    names = results.titles
     return replace(table, rows=tuple((names.get(str(label), label), *cells) for label, *cells in table.rows))
 
 
 def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
     """Return a method's validation scores against its rates."""
-    ranked, metric = tuning.rank_trials(label), tuning.metric
+    ranked = tuning.rank_trials(label)
+    metric = tuning.metric
     keys = sorted(ranked[0].values, key=lambda key: (key != "client.lr", key != "strategy.server_lr"))[:2]
     ticks = [_list_ticks([trial.values[key] for trial in ranked]) for key in keys]
     cells: dict[tuple[int, ...], TuningCandidateResult] = {}

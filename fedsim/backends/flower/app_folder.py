@@ -42,7 +42,8 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
         raise ScenarioError(f"{folder}: this folder is not a Flower app, because it contains no pyproject.toml")
     try:
         app = get_project_config(folder)["tool"]["flwr"]["app"]
-        server, client = str(app["components"]["serverapp"]), str(app["components"]["clientapp"])
+        server = str(app["components"]["serverapp"])
+        client = str(app["components"]["clientapp"])
         config = flatten_dict(app.get("config", {}))
     except (KeyError, ValueError) as error:
         text = " ".join(str(error).split())

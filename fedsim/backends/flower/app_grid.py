@@ -110,7 +110,8 @@ class ServerAppMessageGrid(FlowerGridWithFixedNodes):
         return self._queue_messages(messages, time.monotonic())
 
     def _queue_messages(self, messages: Iterable[Message], free_at: float) -> list[str]:
-        ids, messages = [], list(messages)
+        ids = []
+        messages = list(messages)
         # Availability is decided once for the whole batch.
         available = (
             None if self.participation is None else set(self.participation.list_available_nodes(is_poll=False).tolist())
@@ -136,7 +137,8 @@ class ServerAppMessageGrid(FlowerGridWithFixedNodes):
                 if self.participation is not None and available is not None:
                     self.participation.record_selected_node(message, node)
                     if node not in available:
-                        key, error_kind = message.metadata.message_id, "node_unavail"
+                        key = message.metadata.message_id
+                        error_kind = "node_unavail"
                         self._sent[key] = message
                         self._replies[key] = flower.create_message_error_unavailable_res_message(
                             message.metadata, error_kind
@@ -165,7 +167,8 @@ class ServerAppMessageGrid(FlowerGridWithFixedNodes):
         replies = {}
         now = time.time()
         for key in keys:
-            sent, reply = self._sent.get(key), self._replies.get(key)
+            sent = self._sent.get(key)
+            reply = self._replies.get(key)
             if sent is None or flower.message_ttl_has_expired(sent.metadata, now):
                 replies[key] = flower.create_message_error_unavailable_ins_message(key, RUN_ID)
             elif reply is not None and flower.message_ttl_has_expired(reply.metadata, now):

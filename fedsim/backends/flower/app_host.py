@@ -77,10 +77,8 @@ class RayClientAppRunner:
 
     def __init__(self, app: FlowerApp, seed: int) -> None:
         self._output: CapturedOutput = []
-        sys.stdout, sys.stderr = (
-            _OutputCapturingStream("stdout", self._output),
-            _OutputCapturingStream("stderr", self._output),
-        )
+        sys.stdout = _OutputCapturingStream("stdout", self._output)
+        sys.stderr = _OutputCapturingStream("stderr", self._output)
         for handler in logging.getLogger("flwr").handlers:
             if isinstance(handler, logging.StreamHandler):  # a handler keeps the stream that it was created with
                 handler.setStream(sys.stdout)
@@ -113,7 +111,8 @@ class _OutputCapturingStream(TextIOBase):
     encoding = "utf-8"
 
     def __init__(self, name: str, output: CapturedOutput) -> None:
-        self.stream, self.output = name, output
+        self.stream = name
+        self.output = output
 
     def writable(self) -> bool:
         return True
@@ -125,7 +124,9 @@ class _OutputCapturingStream(TextIOBase):
 
 def set_flower_task_identity() -> None:
     """Set Flower's task identity for this process. Flower cannot create a Message without one."""
-    TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
+    TaskIdentity.task_id = 1
+    TaskIdentity.run_id = RUN_ID
+    TaskIdentity.node_id = SERVER_ID
 
 
 def copy_message_records(content: RecordDict) -> RecordDict:

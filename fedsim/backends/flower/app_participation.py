@@ -72,7 +72,8 @@ class FlowerAppParticipationTracker:
         block, fedsim assumes that it is waiting for more clients.
         """
         with self._lock:
-            self._round, self._polls = round, 0
+            self._round = round
+            self._polls = 0
         try:
             yield
         finally:
@@ -145,7 +146,8 @@ class FlowerAppParticipationTracker:
     @contextmanager
     def recording_strategy_rounds(self) -> Iterator[None]:
         """Patch Flower's `Strategy.start` within the block, to record its rounds, metrics and final model."""
-        participation, start = self, Strategy.start
+        participation = self
+        start = Strategy.start
 
         @wraps(start)
         def start_and_record(strategy: Strategy, grid: Any, initial_arrays: Any, *args: Any, **kwargs: Any) -> Any:

@@ -106,7 +106,11 @@ class _ClientAppTrainer:
         num_clients: int,
         work: LocalTrainingConfig,
     ) -> None:
-        self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
+        self._host = host
+        self._plan = plan
+        self._model = model
+        self._num_clients = num_clients
+        self._work = work
         self._location = str(plan.project.client_app_file or plan.project.folder)
         self._legacy = flower_private.is_legacy_client_app(host.app)
         rate = find_learning_rate_option(plan.run_config)

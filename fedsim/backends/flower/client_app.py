@@ -136,7 +136,9 @@ class CachedHostFactory:
     """Builds one `Host` in each process of Flower's simulation, from the settings and data in Ray's object store."""
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:
-        self.plan, self.data, self.num_nodes = plan, data, num_nodes
+        self.plan = plan
+        self.data = data
+        self.num_nodes = num_nodes
 
     def __call__(self, context: Context) -> Host:
         """Return the object that trains clients in this process (a `Host`). It is built on the first call."""

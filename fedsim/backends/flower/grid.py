@@ -178,8 +178,10 @@ class FlowerGrid(NodeGrid):
         the SuperNode's state.
         """
         busy = {self._get_partition_id(request.node) for request in self._in_flight.values()}
-        waiting, self._waiting = self._waiting, deque()
-        messages, sent = [], []
+        waiting = self._waiting
+        self._waiting = deque()
+        messages = []
+        sent = []
         for request in waiting:
             part = self._get_partition_id(request.node)
             if part in busy:
@@ -199,7 +201,8 @@ class FlowerGrid(NodeGrid):
 
         If a SuperNode is lost and it held no client state, its task is sent again.
         """
-        requested, contents = set(message_ids), self._wait_for_replies()
+        requested = set(message_ids)
+        contents = self._wait_for_replies()
         self.host_seconds = {}
         for node, content in contents.values():
             self._published = {**self._published, **detach_publications(content)}

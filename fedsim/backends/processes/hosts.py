@@ -101,9 +101,12 @@ class WorkerProcessPool:
         fork_server: ForkServer,
         notice: NoticeCallback,
     ) -> None:
-        self.plan, self.nodes_of, self.notice = plan, nodes_of, notice
+        self.plan = plan
+        self.nodes_of = nodes_of
+        self.notice = notice
         self.limit_s: float | None = None
-        self.packer, self.reader = SharedMemoryPacker(), SharedMemoryReader()
+        self.packer = SharedMemoryPacker()
+        self.reader = SharedMemoryReader()
         self._fork_server = fork_server
         self._own_fork_server: ForkServer | None = None
         self._call_numbers = count(1)
@@ -138,7 +141,8 @@ class WorkerProcessPool:
     def call(self, host: int, method: str, *arguments: Any) -> int:
         """Start a method call in a worker process, and return the call's number to wait for."""
         packed = self.pack_one(arguments)
-        number, handle = next(self._call_numbers), self.processes[host]
+        number = next(self._call_numbers)
+        handle = self.processes[host]
         with get_stop_signals().defer_signals(), suppress(OSError):  # A host that has ended is detected in `wait`.
             while handle.consumed_calls:
                 del handle.answers[handle.consumed_calls.pop()]

@@ -96,7 +96,8 @@ class SharedMemoryPacker:
             if buffer.nbytes > self.inline_bytes
         }
         # Keep the arrays alive, so that their addresses are not reused.
-        self._shared_refs, self._live_arrays = {}, list(large.values())
+        self._shared_refs = {}
+        self._live_arrays = list(large.values())
         if large:
             self._shared_refs = dict(zip(large, self._store(self._live_arrays), strict=False))
         return [self._build_pickled_value_with_arrays(body, arrays) for body, arrays in pickled]
@@ -110,7 +111,8 @@ class SharedMemoryPacker:
     ) -> list[PickledValueWithArrays]:
         """Like `write`, but let the original arrays be freed."""
         parcels = self.write(values, dumps)
-        self._shared_refs, self._live_arrays = {}, []
+        self._shared_refs = {}
+        self._live_arrays = []
         return parcels
 
     def pickle_without_shared_memory_write(self, value: Any) -> PickledValueWithArrays:
@@ -129,7 +131,8 @@ class SharedMemoryPacker:
 
     def close(self) -> None:
         """Release the shared memory segment through which this process sends large arrays to other processes."""
-        self._shared_refs, self._live_arrays = {}, []
+        self._shared_refs = {}
+        self._live_arrays = []
         self._shared.close()
 
 

@@ -34,7 +34,8 @@ def serve(connection: Connection, heartbeat_fd: int) -> None:
     _leave_stop_signals_to_driver()
     # A separate thread sends the heartbeats, so that a long round does not look like a frozen host.
     threading.Thread(target=_send_heartbeats, args=(heartbeat_fd,), daemon=True).start()
-    packer, reader = SharedMemoryPacker(), SharedMemoryReader()
+    packer = SharedMemoryPacker()
+    reader = SharedMemoryReader()
     worker: Any = None
     while True:
         try:
@@ -49,11 +50,13 @@ def serve(connection: Connection, heartbeat_fd: int) -> None:
                     os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
                 # A separate reader keeps the data mapped for the whole run.
                 worker_class, plan, data = start.read(SharedMemoryReader())
-                worker, answer = worker_class(plan, data, nodes), None
+                worker = worker_class(plan, data, nodes)
+                answer = None
             else:
                 answer = getattr(worker, method)(*arguments)
             (reply,) = packer.write_and_forget([answer])  # The driver has copied the previous answer.
-            message, answer = pickle.dumps((number, True, reply)), None
+            message = pickle.dumps((number, True, reply))
+            answer = None
         # Includes SystemExit from user code, because the driver is waiting for an answer.
         except BaseException as error:
             message = pickle.dumps((number, False, _make_error_picklable(error)))

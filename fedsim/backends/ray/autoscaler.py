@@ -92,6 +92,7 @@ class ClusterGrowthMonitor:
         if current is None:
             return True
         if current != self._last:
-            self._last, self._updated = current, time.monotonic()
+            self._last = current
+            self._updated = time.monotonic()
             self._idle_updates = 0 if current.launching else self._idle_updates + 1
         return self._idle_updates >= IDLE_UPDATES or time.monotonic() - self._updated > STATUS_TIMEOUT_S

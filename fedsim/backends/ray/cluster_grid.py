@@ -254,7 +254,8 @@ class ClusterGrid(RayGrid):
 
     def _retire(self, host: int) -> None:
         """End a host that has no nodes, and ask Ray for a successor unless its drain notice has done so."""
-        group, reservation = self._find_group(host), self.hosts.reservations[host]
+        group = self._find_group(host)
+        reservation = self.hosts.reservations[host]
         self.hosts.stop(host)
         if self._is_elastic(group):
             release([reservation])

@@ -107,7 +107,8 @@ class RayGrid(WorkerPoolGrid):
                     return {}
                 reads[machine] = np.union1d(reads.get(machine, clients), clients)
         locations: dict[int, list[Any]] = {machine: [] for machine in machine_of.values()}
-        readers, requests = {}, {}
+        readers = {}
+        requests = {}
         for host in sorted({host for host, _ in self.published}):
             own = [location for publisher, location in self.published if publisher == host]
             locations[machine_of[host]] += own
@@ -119,7 +120,8 @@ class RayGrid(WorkerPoolGrid):
             if readers[host]:
                 requests[host] = ("select_published", [reads[machine] for machine in readers[host]], *own)
         # If a host is lost now, no job has been sent that the recovery could wait for.
-        unsent, self._jobs = self._jobs, {}
+        unsent = self._jobs
+        self._jobs = {}
         calls = {host: self.hosts.call(host, *request) for host, request in requests.items()}
         for host, parts in self._wait_for_calls(calls, "select models", requests.__getitem__).items():
             for machine, part in zip(readers[host], parts, strict=True):

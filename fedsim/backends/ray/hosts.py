@@ -84,7 +84,9 @@ class RayActorPool:
         capacity_s: float,
         notice: NoticeCallback,
     ) -> None:
-        self.plan, self.capacity_s, self.notice = plan, capacity_s, notice
+        self.plan = plan
+        self.capacity_s = capacity_s
+        self.notice = notice
         self.nodes_of = list(nodes_of)
         self.reservations = list(reservations)
         self.optional = set(optional)
@@ -99,7 +101,8 @@ class RayActorPool:
         """The hosts that can read the driver's shared memory."""
         self.reader = SharedMemoryReader()
         self._test_memory = SharedMemory()
-        self._local_packer, self._remote_packer = SharedMemoryPacker(), ObjectStorePacker()
+        self._local_packer = SharedMemoryPacker()
+        self._remote_packer = ObjectStorePacker()
         self._free_ram: dict[str, int] = {}
         self.machine_of: dict[int, str] = {}
         """Ray's id of the machine on which each host was last started."""

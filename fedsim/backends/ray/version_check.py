@@ -79,7 +79,8 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     from ray.exceptions import GetTimeoutError, RayError
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    versions, driver_node = VersionCheck(), ray.get_runtime_context().get_node_id()
+    versions = VersionCheck()
+    driver_node = ray.get_runtime_context().get_node_id()
     addresses = {
         node_id: machine["NodeManagerAddress"]
         for node_id, machine in list_live_machines().items()

@@ -67,7 +67,8 @@ def figure(
     with open_figure(what, parse_where_options(where), store, {**options, **labels, **limits}) as curves:
         named = curves.name_panels()
         parts = {name: render_figure(curves, kind, named.get(name)) for name in (named if each else [""])}
-        excluded, rows = curves.excluded_runs_note, curves.runs.runs
+        excluded = curves.excluded_runs_note
+        rows = curves.runs.runs
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
         atomic_write(path, content)

@@ -46,7 +46,8 @@ def flower_app(
 
         app = read_app(path, run_config or ())
         if participation is None and out is None:
-            folder, seconds = None, run_app(app, nodes, hosts=hosts, address=address, seed=seed)
+            folder = None
+            seconds = run_app(app, nodes, hosts=hosts, address=address, seed=seed)
         else:
             from fedsim.engine.run.flower_app import run_and_record_flower_app
 

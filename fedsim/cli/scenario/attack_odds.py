@@ -34,7 +34,8 @@ def show_attack_odds(
     from fedsim.participation.selector import get_adaptive_selector
     from fedsim.strategies.robust import RobustRule
 
-    attack, rule = scenario.attack, scenario.strategy.rule
+    attack = scenario.attack
+    rule = scenario.strategy.rule
     if attack is None:
         return {}
     attackers = attack.choose_attackers(world.num_clients, world.seed)

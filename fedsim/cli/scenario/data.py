@@ -159,7 +159,8 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     typer.echo(f"\ntest split  {len(dataset.test) if dataset.test else 0:,} examples")
     targets = TargetSpec.from_data(dataset)
     kind = f"{targets.num_classes} classes" if targets.num_classes else "numbers"
-    is_text, inputs = isinstance(dataset, UntokenizedTextData), find_input_fields(dataset)
+    is_text = isinstance(dataset, UntokenizedTextData)
+    inputs = find_input_fields(dataset)
     if is_text:
         typer.echo("features    text, for the model's tokenizer")
     elif inputs is not None:
@@ -211,7 +212,8 @@ def _print_domains(dataset: Partitioned) -> None:
     owners = np.repeat(np.arange(dataset.num_clients), dataset.num_examples)
     rows = []
     for domain, name in enumerate(domains.names):
-        holders, tested = owners[domains.rows[dataset.order] == domain], np.count_nonzero(domains.test == domain)
+        holders = owners[domains.rows[dataset.order] == domain]
+        tested = np.count_nonzero(domains.test == domain)
         if len(holders) or tested:
             counts = (f"{count:,}" for count in (len(np.unique(holders)), len(holders), tested))
             note = f"ids {holders.min()} to {holders.max()}" if len(holders) else "held out"
@@ -221,7 +223,8 @@ def _print_domains(dataset: Partitioned) -> None:
 
 
 def _print_quadratic_dataset(scenario: Scenario, dataset: QuadraticData) -> None:
-    low, high = dataset.curvature.min(), dataset.curvature.max()
+    low = dataset.curvature.min()
+    high = dataset.curvature.max()
     curvature = f"{low:g}" if low == high else f"{low:g} to {high:g}"
     optimum = (dataset.curvature[:, None] * dataset.centers).sum(axis=0) / dataset.curvature.sum()
     point = ", ".join(f"{number:.6g}" for number in optimum[:8]) + (", ..." if len(optimum) > 8 else "")

@@ -126,7 +126,8 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     from fedsim.participation.buffered import statistics
 
     experiment = build_experiment(scenario)  # The durations depend on the model's size.
-    population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
+    population = experiment.population
+    limit_s = None if scenario.stop is None else scenario.stop.max_virtual_s
 
     def iterate_steps() -> Iterator[ServerStep]:
         for step in islice(experiment.arrival_schedule.steps(), steps):

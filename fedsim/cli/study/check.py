@@ -47,12 +47,14 @@ def check(
 def _print_conformance_results(report: ConformanceReport) -> None:
     """Print each conformance check's outcome, the property it tests and what it observed, wrapped to the terminal."""
     column = max(len(row.outcome) for row in report.rows) + 2
-    indent, width = " " * column, max(shutil.get_terminal_size().columns, 2 * column)
+    indent = " " * column
+    width = max(shutil.get_terminal_size().columns, 2 * column)
     wrap = partial(fill, width=width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
     typer.echo(f"{report.what}: {report.kind}\n")
     for row in report.rows:
         typer.echo(wrap(f"{row.law}: {row.says}", initial_indent=row.outcome.ljust(column)))
         if row.seen:
             typer.echo(wrap(f"observed: {row.seen}", initial_indent=indent))
-    passed, failed = sum(row.outcome == "holds" for row in report.rows), len(report.failed)
+    passed = sum(row.outcome == "holds" for row in report.rows)
+    failed = len(report.failed)
     typer.echo(f"\n{passed} hold, {failed} fail, {len(report.rows) - passed - failed} do not apply")

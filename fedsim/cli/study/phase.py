@@ -66,7 +66,8 @@ def phase(
     from fedsim.study.phase_diagram_axes import parse_grid_size, parse_phase_diagram_axis
 
     columns, rows = parse_grid_size(grid)
-    x_axis, y_axis = parse_phase_diagram_axis("--x", x, columns), parse_phase_diagram_axis("--y", y, rows)
+    x_axis = parse_phase_diagram_axis("--x", x, columns)
+    y_axis = parse_phase_diagram_axis("--y", y, rows)
 
     from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all

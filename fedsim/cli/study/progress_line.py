@@ -13,7 +13,8 @@ import typer
 if TYPE_CHECKING:
     from fedsim.study.cards.progress import Progress
 
-TERMINAL_INTERVAL_S, LOG_INTERVAL_S = 1.0, 30.0
+TERMINAL_INTERVAL_S = 1.0
+LOG_INTERVAL_S = 30.0
 
 
 class ProgressLine:

@@ -90,11 +90,13 @@ def _describe_best_trial(result: Sweep) -> str:
     from fedsim.analysis.views.table import format_settings
 
     assert result.scorer is not None, "called only after a search"
-    number, statuses = result.scorer.best_trial, [score.status for score in result.scorer.trials.values()]
+    number = result.scorer.best_trial
+    statuses = [score.status for score in result.scorer.trials.values()]
     counts = ", ".join(f"{statuses.count(status)} {status}" for status in dict.fromkeys(statuses))
     if number is None or result.best is None:
         return f"no trial finished ({counts})"
-    settings, value = format_settings(result.best), result.scorer.trials[number].value
+    settings = format_settings(result.best)
+    value = result.scorer.trials[number].value
     heading = f"best of {count_noun(len(statuses), 'trial')} ({counts})"
     return f"{heading}: trial {number}, {settings}: {result.scorer.metric} {value:.4g}"
 

@@ -121,7 +121,8 @@ def resolve_local_path(path: str | os.PathLike[str]) -> str:
 
     This is the local copy if another machine of the cluster sent the file, and otherwise `path` itself.
     """
-    text, transfer = os.fspath(path), _transfer.get()
+    text = os.fspath(path)
+    transfer = _transfer.get()
     if transfer is None:
         return text
     copy = transfer[0] + os.path.abspath(text)  # os.path.join would drop the prefix before an absolute path
@@ -134,7 +135,8 @@ def resolve_path(path: str | os.PathLike[str], folder: str | os.PathLike[str] = 
     >>> str(resolve_path("a/b.csv", "/data")), str(resolve_path("/b.csv", "/data"))
     ('/data/a/b.csv', '/b.csv')
     """
-    text, transfer = os.fspath(path), _transfer.get()
+    text = os.fspath(path)
+    transfer = _transfer.get()
     if transfer is not None and (text == "~" or text.startswith("~/")):
         text = transfer[1] + text[1:]
     return Path(resolve_local_path(Path(folder, os.path.expanduser(text))))
@@ -220,7 +222,8 @@ def resolve_input_paths(value: Any, annotation: Any, folder: str) -> Any:
     if not _type_may_hold_input_paths(annotation):
         return value
     if isinstance(value, str | Path):
-        mark, path = get_input_path_marker(annotation), resolve_path(value, folder)
+        mark = get_input_path_marker(annotation)
+        path = resolve_path(value, folder)
         return value if mark is None or (mark.or_name and not path.is_file()) else path
     if isinstance(value, Mapping):
         return {
@@ -262,13 +265,12 @@ def hash_input_file(file: InputFile, known: Sequence[HashedInputFile] = ()) -> H
     ------
     ScenarioError : the input cannot be read, or it keeps changing.
     """
-    path, transfer = os.path.abspath(file.path), _transfer.get()
+    path = os.path.abspath(file.path)
+    transfer = _transfer.get()
     if transfer is not None:  # record the path that the file has on the original machine
         path = path.removeprefix(transfer[0])
-    local_path, read = (
-        resolve_local_path(path),
-        _read_folder_metadata if file.role.endswith(FOLDER_SUFFIX) else read_file_size_and_timestamps,
-    )
+    local_path = resolve_local_path(path)
+    read = _read_folder_metadata if file.role.endswith(FOLDER_SUFFIX) else read_file_size_and_timestamps
     try:
         for _ in range(ATTEMPTS):
             signature = read(local_path)
@@ -322,7 +324,9 @@ def _read_folder_metadata(folder: str) -> FileSignature:
             signature = read_file_size_and_timestamps(os.path.join(folder, name))
         except OSError as error:
             raise OSError(f"{name}: {error.strerror or error}") from error
-        size, changed, touched = size + signature[0], max(changed, signature[1]), max(touched, signature[2])
+        size = size + signature[0]
+        changed = max(changed, signature[1])
+        touched = max(touched, signature[2])
         hasher.update(os.fsencode(f"{name}\0{signature}"))
     return size, changed, touched, int.from_bytes(hasher.digest()[:6])
 

@@ -40,7 +40,8 @@ def replace_key_aliases(text: str) -> str:
 
 def accept_keyword_aliases(cls: T) -> T:
     """Let the constructor of a dataclass accept alternative spellings, such as `normalize` for `normalise`."""
-    original, fields = vars(cls)["__init__"], vars(cls)["__dataclass_fields__"]
+    original = vars(cls)["__init__"]
+    fields = vars(cls)["__dataclass_fields__"]
 
     @wraps(original)
     def init(self: Any, **options: Any) -> None:

@@ -113,7 +113,8 @@ def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ())
     if is_dataclass(value) and not isinstance(value, type):
         if not isinstance(stored, Mapping):
             return False
-        fields_by_name, values = {f.name: f for f in fields(value)}, get_config_options(value, preset=True)
+        fields_by_name = {f.name: f for f in fields(value)}
+        values = get_config_options(value, preset=True)
         return stored.keys() <= values.keys() and all(
             matches_stored_config(inner, stored[name])
             if name in stored

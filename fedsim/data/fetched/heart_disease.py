@@ -15,7 +15,9 @@ from fedsim.data.partitioned import Partitioned, assign_test_examples, build_par
 from fedsim.data.partitions.assignment import Ints
 
 _NUMERIC_COLUMNS = [0, 1, 3, 4, 5, 7, 8, 9]
-_CHEST_PAIN, _RESTING_ECG, _DIAGNOSIS = 2, 6, 13
+_CHEST_PAIN = 2
+_RESTING_ECG = 6
+_DIAGNOSIS = 13
 _HOSPITALS = ("Cleveland", "Hungary", "Switzerland", "Long Beach")
 _TRAIN_SHARE = 0.66
 _SPLIT_SEED = 43

@@ -83,7 +83,8 @@ class CifarDataset(DatasetConfig, ABC):
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the images. They are kept as uint8, and converted to floats batch by batch."""
         *parts, test = self.read_arrays(folder)
-        x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
+        x = np.concatenate([x for x, _ in parts])
+        y = np.concatenate([y for _, y in parts])
         x, y = order_examples(self.order, x, y)
         test = order_examples(self.order, *test)
         partitioned = partition_examples(
@@ -112,14 +113,18 @@ class CifarDataset(DatasetConfig, ABC):
 
     def _find_files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
         """Return the folder that holds the CIFAR files, and the expected file names. The test file comes last."""
-        version, subfolder, names = "binary", _BINARY_FOLDERS[self.num_classes], _FILE_NAMES[self.num_classes]
+        version = "binary"
+        subfolder = _BINARY_FOLDERS[self.num_classes]
+        names = _FILE_NAMES[self.num_classes]
         root = self._download_source.folder if self.path is None else resolve_path(self.path, folder)
         directory = _get_subfolder_if_present(root, subfolder)
         if not any((directory / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
             other = _get_subfolder_if_present(root, _PICKLE_FOLDERS_AND_LABEL_KEYS[self.num_classes][0])
             if any((other / name).is_file() for name in pickled):
-                version, directory, names = "python", other, pickled
+                version = "python"
+                directory = other
+                names = pickled
         return directory, {f"{name} of CIFAR-{self.num_classes} ({version} version)": [name] for name in names}
 
 

@@ -60,9 +60,11 @@ class ImageReader:
 
     def read(self, row: int, key: int, *, training: bool) -> npt.NDArray[np.uint8]:
         """Read and resize the image file with index `row`. In training, `key` seeds its random crop and flip."""
-        image, generator = self._decode(row), Random(key)
+        image = self._decode(row)
+        generator = Random(key)
         if self.crop == "random" and training:
-            image, box = image.crop(draw_random_crop(*image.size, generator)), None
+            image = image.crop(draw_random_crop(*image.size, generator))
+            box = None
         else:
             is_whole = self.crop == "none" or (self.crop == "random" and self.evaluates_whole)
             box = None if is_whole else compute_center_crop(*image.size)
@@ -126,11 +128,16 @@ def draw_random_crop(width: int, height: int, generator: Random) -> CropBox:
     result is the largest central box with an allowed aspect ratio.
     """
     for _ in range(_ATTEMPTS):
-        area, aspect = width * height * generator.uniform(*_AREAS), exp(generator.uniform(*map(log, _ASPECTS)))
-        wide, high = round(sqrt(area * aspect)), round(sqrt(area / aspect))
+        area = width * height * generator.uniform(*_AREAS)
+        aspect = exp(generator.uniform(*map(log, _ASPECTS)))
+        wide = round(sqrt(area * aspect))
+        high = round(sqrt(area / aspect))
         if 0 < wide <= width and 0 < high <= height:
-            left, top = int(generator.random() * (width - wide + 1)), int(generator.random() * (height - high + 1))
+            left = int(generator.random() * (width - wide + 1))
+            top = int(generator.random() * (height - high + 1))
             return left, top, left + wide, top + high
-    wide, high = min(width, round(height * _ASPECTS[1])), min(height, round(width / _ASPECTS[0]))
-    left, top = (width - wide) // 2, (height - high) // 2
+    wide = min(width, round(height * _ASPECTS[1]))
+    high = min(height, round(width / _ASPECTS[0]))
+    left = (width - wide) // 2
+    top = (height - high) // 2
     return left, top, left + wide, top + high

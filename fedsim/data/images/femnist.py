@@ -26,7 +26,8 @@ from fedsim.data.reading.files import check_file_integrity
 from fedsim.data.reading.leaf import LeafUsers, list_json_files, read_leaf_users
 from fedsim.data.reading.normalization import Normalization, normalize_data
 
-_SIDE, _CLASSES = 28, 62
+_SIDE = 28
+_CLASSES = 62
 _MAX_CHECKED_BYTES = 1 << 24
 """Scenario validation checks the FEMNIST files for damage only if they have at most this many bytes in total."""
 
@@ -95,7 +96,10 @@ class Femnist(DatasetConfig):
             raise ScenarioError(
                 f"data.clients: {self.clients} given, but {directory} has only {len(users.names)} writers"
             )
-        x, test, owners, train = users.x.reshape(-1, 1, _SIDE, _SIDE), None, users.user_indices, None
+        x = users.x.reshape(-1, 1, _SIDE, _SIDE)
+        test = None
+        owners = users.user_indices
+        train = None
         if test_users is not None:
             test = test_users.x.reshape(-1, 1, _SIDE, _SIDE), test_users.y
             test_owners = find_clients_by_id(test_users.names, users.names)[test_users.user_indices]

@@ -176,7 +176,8 @@ def name_classes(listings: Iterable[ImageListing], renamed: Mapping[str, str]) -
     groups = defaultdict(list)
     for name in sorted(parents.keys() - renamed.keys()) if get_behaviors().merges_class_spellings else ():
         groups[unicodedata.normalize("NFKC", name).strip().casefold()].append(name)
-    merged, separate = [], []
+    merged = []
+    separate = []
     for folded, names in groups.items():
         if len(names) == 1 or len(folded) == 1:
             continue

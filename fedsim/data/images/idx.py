@@ -23,7 +23,9 @@ from fedsim.data.reading.content_order import ExampleOrder, order_examples
 from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_required_files, read_file_bytes
 from fedsim.data.reading.normalization import Normalization, normalize_data
 
-_IMAGES_MAGIC, _LABELS_MAGIC = 0x803, 0x801  # These mean unsigned bytes with three axes and with one axis.
+# These mean unsigned bytes with three axes and with one axis.
+_IMAGES_MAGIC = 0x803
+_LABELS_MAGIC = 0x801
 _SUFFIXES = ("", ".gz")
 _FILE_DESCRIPTIONS = ("training images", "training labels", "test images", "test labels")
 
@@ -57,7 +59,8 @@ class IdxDataset(DatasetConfig, ABC):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each missing or damaged data file."""
-        directory, files = self.find_folder(folder), self._list_file_names()
+        directory = self.find_folder(folder)
+        files = self._list_file_names()
         messages = list(check_files_exist(directory, files)) or check_file_integrity(
             self, folder, find_required_files(directory, files)
         )
@@ -143,7 +146,8 @@ class Idx(IdxDataset):
 
 
 def _read_split(images: Path, labels: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
-    x, y = read_idx(images, _IMAGES_MAGIC), read_idx(labels, _LABELS_MAGIC)
+    x = read_idx(images, _IMAGES_MAGIC)
+    y = read_idx(labels, _LABELS_MAGIC)
     if len(x) != len(y):
         raise ScenarioError(f"data.path: {images} holds {len(x)} images, but {labels} holds {len(y)} labels")
     return x[:, None], y.astype(np.int64)

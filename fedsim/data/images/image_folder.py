@@ -141,7 +141,8 @@ class ImageFolder(DatasetConfig):
 
         for key, message in self.find_problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        folders, has_masks = self._resolve_folders(folder), self.has_masks(folder)
+        folders = self._resolve_folders(folder)
+        has_masks = self.has_masks(folder)
         root = os.path.commonpath(list(folders.values()))
         mask_of: dict[bytes, bytes] = {}
         list_files = partial(list_pairs, mask_of=mask_of) if has_masks else list_images
@@ -189,7 +190,8 @@ class ImageFolder(DatasetConfig):
         """Divide the files' row numbers among the clients and the test sets."""
         by_domain = find_domains(self.partition)
         clients = sort_naturally(listings[0].owners) if by_domain is None else []
-        arrays, start = {}, 0
+        arrays = {}
+        start = 0
         for suffix, listing in zip(("", "_test"), listings, strict=False):
             arrays[f"x{suffix}"] = create_row_number_placeholders(start, start + len(listing.names))
             arrays[f"y{suffix}"] = _number(map(class_of.__getitem__, listing.labels), classes)

@@ -43,7 +43,8 @@ def _read_mat_file(path: Path) -> Split:
         arrays = loadmat(path, variable_names=("X", "y"))
     except (OSError, ValueError, TypeError, IndexError, NotImplementedError, MatReadError, zlib.error) as error:
         raise ScenarioError(f"data.path: {path} cannot be read: {error}; download it again") from error
-    x, y = np.asarray(arrays.get("X", ())), np.ravel(arrays.get("y", ()))
+    x = np.asarray(arrays.get("X", ()))
+    y = np.ravel(arrays.get("y", ()))
     if x.dtype != np.uint8 or x.shape != (32, 32, 3, len(y)) or not np.isin(y, range(11)).all():
         raise ScenarioError(
             f"data.path: {path} must hold the bytes X (32, 32, 3, n) and n labels y from 1 to 10, got X of shape "

@@ -17,7 +17,9 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import iterate_files_in_folder
 from fedsim.data.images.color_images import ColorImages, Split
 
-_NAME, _ANNOTATIONS, _SIDE = "tiny-imagenet-200", "val/val_annotations.txt", 64
+_NAME = "tiny-imagenet-200"
+_ANNOTATIONS = "val/val_annotations.txt"
+_SIDE = 64
 _TRAINING_IMAGE = re.compile(r"train/([^/]+)/(?:images/)?[^/.][^/]*\.JPEG")
 _READ_ERRORS = (OSError, KeyError, ValueError, SyntaxError, BadZipFile, zlib.error)
 Read = Callable[[str], bytes]

@@ -121,7 +121,8 @@ class _NewTable:
         return TableInputs(x, self.owners[last_rows], frame, np.arange(len(starts)))
 
     def _read_clients(self, client: int | None) -> tuple[tuple[str, ...], Ints]:
-        file, name = self.file, self.options.client
+        file = self.file
+        name = self.options.client
         has_column = name is not None and bool(find_matching_columns(file.names, name))
         is_one_file = name == FILE_COLUMN and not file.path.is_dir()
         if not self.needs_clients or (client is not None and (is_one_file or not has_column)):

@@ -101,7 +101,9 @@ def fill_clients_to_minimum_size(owners: Ints, clients: int, minimum: int, seed:
     needed = int(missing.sum())
     if needed == 0:
         return owners
-    low, high = minimum, int(counts.max())  # Binary search for the highest size cap that frees enough examples.
+    # Binary search for the highest size cap that frees enough examples.
+    low = minimum
+    high = int(counts.max())
     while low < high:
         middle = (low + high + 1) // 2
         low, high = (middle, high) if np.maximum(counts - middle, 0).sum() >= needed else (low, middle - 1)

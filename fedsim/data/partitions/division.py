@@ -81,7 +81,8 @@ def merge_divisions(pool: Pool, parts: list[tuple[Ints, Division]]) -> Division:
             merged[index] = getattr(part, name)
         return merged
 
-    count, first = len(pool.labels), parts[0][1]
+    count = len(pool.labels)
+    first = parts[0][1]
     return Division(
         merge("owners", np.full(count, NO_CLIENT, np.int64)),
         merge("labels", pool.labels),

@@ -48,7 +48,8 @@ class Domains(NestedPartition):
         blocks = np.arange(clients) * len(trained) // clients
         parts = []
         for block, domain in enumerate(trained):
-            ids, index = np.flatnonzero(blocks == block), np.flatnonzero(pool.domains == domain)
+            ids = np.flatnonzero(blocks == block)
+            index = np.flatnonzero(pool.domains == domain)
             if len(index) < len(ids):
                 text = f"the domain {pool.domain_names[domain]} has {len(index)} training examples"
                 raise ScenarioError(f"data.clients: {text} for {len(ids)} clients; use fewer clients")

@@ -46,7 +46,8 @@ class LabelSwap(PooledDataPartition):
         if type(self) is not LabelSwap:
             return super().divide(pool, clients, seed)
         division = self.of.divide(pool, clients, seed)
-        owners, noisy = division.owners, division.noisy_labels
+        owners = division.owners
+        noisy = division.noisy_labels
         if noisy is None:
             return replace(division, labels=self._swap(division.labels, owners, clients, seed))
         labels, noisy = self._swap(np.stack([division.labels, noisy]), owners, clients, seed)

@@ -95,9 +95,9 @@ def partition_arrays(
         for key, message in find_unscaled_pixel_problems(arrays, source):
             raise ScenarioError(f"data.{key}: {message}")
     divisor = divisor or 1.0
-    x, targets = (
-        convert_features_to_storage_dtype(source, arrays, "x", tokens=allow_token_ids),
-        convert_targets_to_classes_or_floats(source, arrays["y"], arrays.get("y_test"), is_regression=is_regression),
+    x = convert_features_to_storage_dtype(source, arrays, "x", tokens=allow_token_ids)
+    targets = convert_targets_to_classes_or_floats(
+        source, arrays["y"], arrays.get("y_test"), is_regression=is_regression
     )
     y: Any = targets.y
     test = (
@@ -132,7 +132,8 @@ def partition_arrays(
             is_train, is_test = by_time.hold_out(train, owners, test_fraction, "data.test_fraction")
             test = x[is_test], y[is_test]
             test_owners = owners[is_test]
-            train, owners = train[is_train], owners[is_train]
+            train = train[is_train]
+            owners = owners[is_train]
         elif test is None:
             train = select_train_indices_per_client(owners, test_fraction, split_seed)
             test_owners = np.delete(owners, train)
@@ -201,7 +202,8 @@ def _split_pool(rows: Ints, strata: Ints, by_time: TimeSplit | None, fraction: f
         train = untested = rows[hold_out_stratified_test_set(strata[rows], fraction, seed)]
     else:
         is_train, is_test = by_time.hold_out(rows, np.zeros_like(rows), fraction, "data.test_fraction")
-        train, untested = rows[is_train], rows[~is_test]
+        train = rows[is_train]
+        untested = rows[~is_test]
     return train, np.delete(np.arange(len(strata)), untested)
 
 
@@ -260,7 +262,8 @@ def check_array_shapes_and_dtypes(
         for text in _check_client_ids(arrays, f"{column}_test", "y_test", source):
             yield "partition.column", text
     if not missing and len(needed) == 4:
-        x, x_test = arrays["x"], arrays["x_test"]
+        x = arrays["x"]
+        x_test = arrays["x_test"]
         if x.shape[1:] != x_test.shape[1:]:
             yield (
                 "path",
@@ -331,7 +334,8 @@ def _check_features(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Ite
 
 
 def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
-    y, x = arrays[name], arrays.get(name.replace("y", "x", 1))
+    y = arrays[name]
+    x = arrays.get(name.replace("y", "x", 1))
     if y.dtype.hasobject:
         yield _format_object_dtype_error(name, "int")
     elif y.dtype.kind not in "fiub" or y.ndim == 0 or 0 in y.shape:
@@ -350,7 +354,8 @@ def _has_test_client_ids(arrays: Mapping[str, Array | ArrayHeader], column: str)
 
 
 def _check_client_ids(arrays: Mapping[str, Array | ArrayHeader], name: str, labels: str, source: str) -> Iterator[str]:
-    values, length = arrays[name], (arrays[labels].shape or (0,))[0]
+    values = arrays[name]
+    length = (arrays[labels].shape or (0,))[0]
     if values.dtype.hasobject:
         yield f"{source}: {_format_object_dtype_error(name, 'str')}"
     elif values.dtype.kind not in "fiubUS" or values.shape != (length,):
@@ -397,9 +402,11 @@ def find_columns_imprecise_in_float32(x: Array) -> Any:
     >>> find_columns_imprecise_in_float32(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
     array([ True, False, False])
     """
-    low, high = x.min(axis=0), x.max(axis=0)
+    low = x.min(axis=0)
+    high = x.max(axis=0)
     with np.errstate(invalid="ignore"):  # infinity minus infinity
-        spread, size = high - low, np.maximum(abs(low), abs(high))
+        spread = high - low
+        size = np.maximum(abs(low), abs(high))
     return (spread < 1e-6 * size) & (spread > 1e-12 * size)
 
 

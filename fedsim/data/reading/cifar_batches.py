@@ -26,7 +26,8 @@ def read_cifar_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt
     except Exception as error:
         raise ScenarioError(f"data.path: {path} cannot be read as a pickled CIFAR batch: {error}") from error
     entries = {decode_pickle_key(key): value for key, value in content.items()} if isinstance(content, dict) else {}
-    data, labels = entries.get("data"), entries.get(label)
+    data = entries.get("data")
+    labels = entries.get(label)
     if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1:] != (3 * 32 * 32,):
         raise ScenarioError(f"data.path: {path}: needs a uint8 array `data` (n, 3072); it holds {sorted(entries)}")
     if not isinstance(labels, list) or len(labels) != len(data) or not all(type(number) is int for number in labels):

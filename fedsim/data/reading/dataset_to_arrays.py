@@ -124,7 +124,8 @@ def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays
         raise InvalidPluginError(f"a tuple must be (x, y), (x, y, x_test, y_test) or (train, test), got ({types})")
     if isinstance(data, Mapping):
         if "train" in data and "x" not in data:
-            train, test = data["train"], data.get("test")
+            train = data["train"]
+            test = data.get("test")
             return (
                 _convert_dataset_to_arrays(train, columns)
                 if test is None
@@ -244,7 +245,8 @@ def _extract_features_and_targets(name: str, part: DatasetArrays) -> Part:
         raise InvalidPluginError(
             f"{name} lacks {' and '.join(lacking)}; it holds {', '.join(part.arrays) or 'nothing'}"
         )
-    x, y = part.arrays["x"], part.arrays["y"]
+    x = part.arrays["x"]
+    y = part.arrays["y"]
     if not x.ndim or not y.ndim or len(x) != len(y):
         raise InvalidPluginError(
             f"{name}: x of shape {x.shape} and y of shape {y.shape} must have the same number of examples"

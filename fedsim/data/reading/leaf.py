@@ -55,7 +55,8 @@ def read_leaf_users(files: Sequence[Path], size: int, classes: int, max_users: i
     if not names:
         raise ScenarioError(f"data.path: no user in {', '.join(map(str, files))} has an example")
     owners = np.repeat(np.arange(len(names)), [len(y) for _, y in parts])
-    x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
+    x = np.concatenate([x for x, _ in parts])
+    y = np.concatenate([y for _, y in parts])
     return LeafUsers(tuple(names), x, y, owners)
 
 
@@ -73,7 +74,8 @@ def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.
     """Yield the name, features and labels of each user in one LEAF file. Users without examples are skipped."""
     for name, examples in read_user_records(path):
         try:
-            x, y = np.asarray(examples["x"], np.float32), np.asarray(examples["y"])
+            x = np.asarray(examples["x"], np.float32)
+            y = np.asarray(examples["y"])
         except (ValueError, KeyError, TypeError) as error:
             raise ScenarioError(
                 f"data.path: {path}: user {name}: x and y should be lists of numbers: {error}"

@@ -85,7 +85,8 @@ def normalize_data(data: Partitioned, normalization: Normalization, layout: str 
 
 def compute_channel_statistics(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tuple[Vector, Vector]:
     """Return the mean and the standard deviation of each channel, over the examples whose indices are in `order`."""
-    channels, count = x.shape[1], max(1, len(order) * (x[0].size // x.shape[1]))
+    channels = x.shape[1]
+    count = max(1, len(order) * (x[0].size // x.shape[1]))
 
     def sum_powers(center: Vector, power: int) -> Vector:
         sums = np.zeros(channels)

@@ -50,7 +50,8 @@ def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[An
     """
     with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as member:
         shape, is_fortran_order, dtype = read_npy_header(member)
-        rows, width = shape[0], max(1, int(np.prod(shape[1:], dtype=np.int64)))
+        rows = shape[0]
+        width = max(1, int(np.prod(shape[1:], dtype=np.int64)))
 
         def find_row(index: int) -> int:
             return index % rows if is_fortran_order else index // width  # In Fortran order, the row varies fastest.

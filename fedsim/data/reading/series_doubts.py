@@ -65,7 +65,8 @@ def _find_overlap_in_time(x: Array) -> Overlap | None:
 
 def _find_predecessor(codes: Array, probe: int, surprise: Array) -> tuple[int, bool] | None:
     """Return the least shift by which another example leads this one, and whether that example is stored before it."""
-    row, window = codes[probe], codes.shape[1]
+    row = codes[probe]
+    window = codes.shape[1]
     # Made-up data that repeat a pattern have equal examples, and no split would separate those.
     if (codes == row).all(axis=1).sum() > 1:
         return None
@@ -79,7 +80,8 @@ def _find_predecessor(codes: Array, probe: int, surprise: Array) -> tuple[int, b
     # A few steps rule out most candidates at once.
     for step in np.argsort(-surprise[row[:shortest]])[:16]:
         fits = codes[others, shifts + step] == row[step]
-        shifts, others = shifts[fits], others[fits]
+        shifts = shifts[fits]
+        others = others[fits]
     for shift, other in zip(shifts[:_MAX_CANDIDATES], others, strict=False):
         if np.array_equal(codes[other, shift:], row[:-shift]):
             return int(shift), bool(other < probe)

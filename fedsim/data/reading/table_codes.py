@@ -39,7 +39,8 @@ def find_likely_codes(values: Vector) -> Iterator[float]:
     values = values[np.isfinite(values)]
     if not len(values):
         return
-    low, high = float(values.min()), float(values.max())
+    low = float(values.min())
+    high = float(values.max())
     for code in (low, high):
         is_code = values == code
         count = np.count_nonzero(is_code)

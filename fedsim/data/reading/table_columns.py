@@ -49,7 +49,8 @@ class ColumnError(ScenarioError):
 
     def __init__(self, key: str, message: str) -> None:
         super().__init__(f"data.{key}: {message}")
-        self.key, self.message = key, message
+        self.key = key
+        self.message = message
 
     def __reduce__(self) -> tuple[type[ColumnError], tuple[str, str]]:
         return ColumnError, (self.key, self.message)
@@ -92,7 +93,8 @@ class LabelColumn:
 
     def take(self, rows: Ints) -> LabelColumn:
         """Return the column at these rows."""
-        means, is_missing = _take(self.means, rows), _take(self.is_missing, rows)
+        means = _take(self.means, rows)
+        is_missing = _take(self.is_missing, rows)
         return replace(self, values=self.values[rows], means=means, is_missing=is_missing)
 
 
@@ -305,7 +307,8 @@ class TableParser:
             reading = read_times(columns, options.format, recordings, locate)
         except TimeError as error:
             raise ColumnError("time", str(error)) from None
-        times, doubt = reading.values, reading.warning
+        times = reading.values
+        doubt = reading.warning
         self._time_format = reading.format or None
         order = order_rows(times, recordings, options)
         self._check_repeats(order, options, columns, doubt)
@@ -550,9 +553,11 @@ class TableParser:
             return LabelColumn(column.name, column.values, None, column.cells.contains(decimals))
         texts, codes = _find_distinct_cells(column.cells)
         first_rows = _find_first_rows(codes)
-        numbers, is_text = column.values[first_rows], column.is_text[first_rows]
+        numbers = column.values[first_rows]
+        is_text = column.is_text[first_rows]
         has_decimals = np.array([bool(re.search(decimals, text)) for text in texts])
-        written, written_numbers = np.array(texts, object), numbers.copy()
+        written = np.array(texts, object)
+        written_numbers = numbers.copy()
         for old, new in self.rename_labels.items():
             matches = (written == strip_and_normalize_unicode(old)) | (
                 written_numbers == float(normalize_number_text(old, "point") or "nan")
@@ -560,7 +565,8 @@ class TableParser:
             if not matches.any():
                 self._warnings.append(("rename_labels", f"the label {old!r} does not occur"))
             for index in np.flatnonzero(matches):
-                texts[index], has_decimals[index] = strip_and_normalize_unicode(str(new)), isinstance(new, float)
+                texts[index] = strip_and_normalize_unicode(str(new))
+                has_decimals[index] = isinstance(new, float)
                 numbers[index] = np.nan if isinstance(new, str) else new
                 is_text[index] = isinstance(new, str) and bool(new)
         if not is_text.any() and not np.isnan(numbers).all():

@@ -46,7 +46,8 @@ class TableColumn:
 
     def concatenate(self, other: TableColumn) -> TableColumn:
         """Return these rows, followed by those of `other`."""
-        values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
+        values = np.concatenate([self.values, other.values])
+        is_text = np.concatenate([self.is_text, other.is_text])
         return TableColumn(self.name, values, is_text, self.cells.concatenate(other.cells), self.decimal_mark)
 
 
@@ -137,8 +138,10 @@ def _strip_final_semicolons(cells: TableCells, named: Sequence[str | None]) -> N
 
 
 def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> TableColumn:
-    numbers, written = parser.parse(index), cells.columns[index]
-    values, is_text = numbers.values, numbers.is_text
+    numbers = parser.parse(index)
+    written = cells.columns[index]
+    values = numbers.values
+    is_text = numbers.is_text
     if (
         is_text.any()
         and np.isnan(values).all()
@@ -147,7 +150,8 @@ def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[
         texts, codes = written.factorize()
         booleans = np.array([_BOOLEANS.get(text.strip().lower(), np.nan) for text in texts])[codes]
         if not np.isnan(booleans[is_text]).any():
-            values, is_text = booleans, np.zeros_like(is_text)
+            values = booleans
+            is_text = np.zeros_like(is_text)
     return TableColumn(names[index], values, is_text, written, numbers.decimal_mark)
 
 

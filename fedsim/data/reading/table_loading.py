@@ -104,7 +104,8 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
         _fill_labels(config, table, split, y.reshape(len(y), -1))
     details = split.details | {"divide_by": config.divide_by or 1.0}
     x /= np.float32(details["divide_by"])
-    owners, training_rows = find_owners(split, len(x)), list_training_rows(split)
+    owners = find_owners(split, len(x))
+    training_rows = list_training_rows(split)
     if config.normalise == "client":
         require_owned_test_rows(split, owners)
     if config.normalise is not None:
@@ -112,7 +113,8 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
         apply_scale(x, details, owners)
     if config.scale_label:
         how = "client" if config.normalise == "client" else "channel"
-        labels, has_target = y.reshape(len(y), -1), table.has_target
+        labels = y.reshape(len(y), -1)
+        has_target = table.has_target
         details["label_scale"] = fit_scale(labels, [rows[has_target[rows]] for rows in training_rows], how)
         apply_scale(labels, details["label_scale"], owners)
     split = replace(split, details=details)
@@ -128,7 +130,8 @@ def _fill_gaps(
     config: TableOptions, table: ParsedTable, split: Partitioned, columns: tuple[FeatureColumn, ...]
 ) -> tuple[tuple[FeatureColumn, ...], dict[str, Any]]:
     """Return the filled columns, and each client's fill by column."""
-    recordings, training_rows = _number_recordings(config, table), list_training_rows(split)
+    recordings = _number_recordings(config, table)
+    training_rows = list_training_rows(split)
     owners = find_owners(split, len(recordings))
     fills = {column.name: fit_client_fills(column, training_rows) for column in columns}
     return tuple(fill_gaps(column, recordings, owners, fills[column.name]) for column in columns), fills
@@ -206,8 +209,10 @@ def _number_recordings(config: TableOptions, table: ParsedTable) -> Ints:
 
 def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
     """Split the table's rows into a test set and the clients' training sets. The features are encoded later."""
-    label, main = table.label, table.num_main_rows
-    rows, texts = np.arange(len(label.values))[:, None], None
+    label = table.label
+    main = table.num_main_rows
+    rows = np.arange(len(label.values))[:, None]
+    texts = None
     if label.texts is not None:
         texts = np.array(label.texts)[np.unique(label.values).astype(np.int64)]
     is_regression = predicts_numbers(config, table, answers)

@@ -34,7 +34,8 @@ class UntokenizedTextData(EncodedTable):
         `x` holds the token ids of all training and test rows. `y` optionally holds new targets for these rows.
         """
         assert self.test is not None, "a table always has a test set"
-        rows, test_rows = self.x[:, 0].astype(np.int64), self.test.x[:, 0].astype(np.int64)
+        rows = self.x[:, 0].astype(np.int64)
+        test_rows = self.test.x[:, 0].astype(np.int64)
         train = Examples(x[rows], self.y if y is None else y[rows])
         test = Examples(x[test_rows], self.test.y if y is None else y[test_rows])
         for array in (train.x, train.y, test.x, test.y):

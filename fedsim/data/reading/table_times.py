@@ -147,7 +147,8 @@ def find_time_column(
                 readings = list_readings(column.cells.head(count).to_arrow())
             for times in readings:
                 steps = np.diff(np.where(np.isinf(times), np.nan, times)[order])[np.diff(owners[order]) == 0]
-                rises, falls = int((steps > 0).sum()), int((steps < 0).sum())
+                rises = int((steps > 0).sum())
+                falls = int((steps < 0).sum())
                 # Recordings that follow each other set the time back now and then.
                 if max(rises, falls) >= 10 * max(1, min(rises, falls)):
                     return column.name, rises > falls

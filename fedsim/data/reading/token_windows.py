@@ -88,10 +88,12 @@ class TokenWindowSplitter:
     ) -> Partitioned:
         """Return client data of the windows that begin at `starts`."""
         windows: Any = WindowArray(tokens, self.window, np.dtype(np.int64))
-        train, test = starts[is_train], starts[~is_train]
+        train = starts[is_train]
+        test = starts[~is_train]
         clients = int(owners.max()) + 1
         if self.targets == "all":
-            x, y = windows[train], windows[train + 1]
+            x = windows[train]
+            y = windows[train + 1]
             data = build_partitioned_dataset(
                 x, y, owners[is_train], clients, size, test=(windows[test], windows[test + 1])
             )

@@ -15,7 +15,8 @@ from zipfile import ZipFile, is_zipfile
 from fedsim.core import ScenarioError
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS
 
-_AR_MAGIC, _AR_HEADER_BYTES = b"!<arch>\n", 60
+_AR_MAGIC = b"!<arch>\n"
+_AR_HEADER_BYTES = 60
 
 
 def compute_checksum(path: Path, algorithm: str = "sha256") -> str:

@@ -67,7 +67,8 @@ class DatasetFileDownload:
         ------
         ScenarioError : no mirror delivers a file with the right checksum.
         """
-        file, partial = folder / self.name, folder / f"{self.name}.part"
+        file = folder / self.name
+        partial = folder / f"{self.name}.part"
         if file.exists() and self.has_valid_checksum(file):
             return file
         folder.mkdir(parents=True, exist_ok=True)
@@ -104,13 +105,15 @@ class DatasetFileDownload:
 
 def _download_with_retries(url: str, partial: Path) -> None:
     """Complete the file `partial`. Give up after several attempts in a row that brought no further bytes."""
-    failures, furthest = 0, _get_size(partial)
+    failures = 0
+    furthest = _get_size(partial)
     while True:
         try:
             return _download_rest(url, partial)
         except OSError as error:
             if _get_size(partial) > furthest:
-                failures, furthest = 0, _get_size(partial)
+                failures = 0
+                furthest = _get_size(partial)
             if failures == len(RETRY_DELAYS_S) or not _may_pass(error, has_started=furthest > 0):
                 raise
             time.sleep(RETRY_DELAYS_S[failures])

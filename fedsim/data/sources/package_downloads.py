@@ -40,7 +40,8 @@ def run_package_manager(command: Sequence[str], folder: Path, sdist_sha256: str 
     ------
     ScenarioError : the package manager is not installed, fails, or leaves no single archive.
     """
-    arguments, shown = list(command), " ".join(command)
+    arguments = list(command)
+    shown = " ".join(command)
     remedy = "download the package on another machine and pass it with --from FILE"
     if arguments[0] == "pip" and find_spec("pip") is not None:
         arguments[:1] = [sys.executable, "-m", "pip"]

@@ -118,7 +118,8 @@ class Source:
         ------
         ScenarioError : the download fails, or a file is missing or has the wrong checksum.
         """
-        source, intact = self._choose_publisher_or_package(source), self.has_valid_checksums()
+        source = self._choose_publisher_or_package(source)
+        intact = self.has_valid_checksums()
         if archive is None and intact:
             return False
         try:

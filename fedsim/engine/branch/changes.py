@@ -88,7 +88,8 @@ def refuse(keys: Sequence[str], reason: str) -> ScenarioError:
 
 def _compare(before: Any, after: Any, key: str) -> Iterator[Change]:
     if re.fullmatch(PLAIN_SECTIONS, key):
-        before, after = before or {}, after or {}
+        before = before or {}
+        after = after or {}
     if isinstance(before, Mapping) and isinstance(after, Mapping):
         for name in {**before, **after}:
             yield from _compare(before.get(name), after.get(name), f"{key}.{name}" if key else name)
@@ -98,7 +99,8 @@ def _compare(before: Any, after: Any, key: str) -> Iterator[Change]:
 
 
 def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str | None:
-    key, kind = change.key, change.kind
+    key = change.key
+    kind = change.kind
     if key == "strategy.probabilities" and change.after == "estimated":
         return "the parent has kept no estimates, so give a list of probabilities, or run it again with `estimated`"
     if kind is None:
@@ -132,7 +134,8 @@ def explain_idle_change(branch: Scenario, key: str) -> str | None:
 
 def _list_spent_options(scenario: Scenario, round: int) -> dict[str, str]:
     """Return the options that act only in a phase which has ended by `round`, each with its reason."""
-    strategy, begins = scenario.strategy, f"and the branch begins after round {round}"
+    strategy = scenario.strategy
+    begins = f"and the branch begins after round {round}"
     if isinstance(strategy, Clustered) and strategy.after < round:
         keys = ("strategy.after", "strategy.clusters", "strategy.distance")
         return dict.fromkeys(keys, f"clients are clustered only in round {strategy.after + 1}, {begins}")

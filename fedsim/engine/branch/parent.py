@@ -54,7 +54,8 @@ class Parent:
     def read(cls, folder: Path, note: Callable[[str], None]) -> Parent:
         """Read a run folder. Raise ScenarioError or NoCheckpointError if no branch can begin from it."""
         require_scenario(folder)
-        run, summary = read_previous_run(folder), read_summary(folder)
+        run = read_previous_run(folder)
+        summary = read_summary(folder)
         if not run.scenario.strategy.resumable:
             text = f"the state of {run.scenario.strategy.name} cannot be saved, so {folder} cannot branch"
             raise ScenarioError(f"strategy.name: {text}; start a new run from its weights with `model.init`")

@@ -143,7 +143,8 @@ def _check_destinations(parent: Parent, scenario: Scenario, out: str | Path | No
 
 
 def _describe_branch_point(parent: Parent, before: Experiment, changes: Sequence[Change]) -> BranchPoint:
-    earlier, rounds = parent.run.branch, range(1, parent.round + 1)
+    earlier = parent.run.branch
+    rounds = range(1, parent.round + 1)
     point = BranchPoint(parent.run.run_id, os.path.abspath(parent.folder), parent.round)
     if earlier is not None:
         point = replace(point, changed_after=earlier.changed_after, rates=earlier.rates, cohorts=earlier.cohorts)

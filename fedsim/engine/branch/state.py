@@ -55,12 +55,14 @@ def check_clients_can_follow(parent: Experiment, branch: Experiment, changes: Se
 
 
 def _describe_clients(experiment: Experiment) -> tuple[Any, ...]:
-    population, groups = experiment.population, experiment.membership
+    population = experiment.population
+    groups = experiment.membership
     return population.num_examples, groups and groups.labels, population.attackers and population.attackers.mask
 
 
 def _price_one_round(experiment: Experiment) -> Vector | None:
-    ledger, everyone = experiment.privacy_ledger, np.arange(experiment.population.num_clients)
+    ledger = experiment.privacy_ledger
+    everyone = np.arange(experiment.population.num_clients)
     return None if ledger is None else ledger.compute_epsilons(ledger.add_round(ledger.start(), everyone, everyone))
 
 
@@ -72,7 +74,8 @@ def carry_state_over(
     checkpoint: VerifiedCheckpoint, record: RunRecord, parent: Experiment, branch: Experiment, changes: Sequence[Change]
 ) -> RunState[Any]:
     """Return the state with which the branch begins. Raise ScenarioError if it cannot follow the changes."""
-    old, new = _create_initial_state(parent), _create_initial_state(branch)
+    old = _create_initial_state(parent)
+    new = _create_initial_state(branch)
     saved = checkpoint.load_state(old, [plugin.module for plugin in find_plugins(parent.scenario).values()])
     if parent.gossip_settings is None:
         _add_selector(saved.progress, old.progress, new.progress, parent, checkpoint.round)
@@ -159,7 +162,8 @@ def _follow(saved: Any, old: Any, new: Any, name: str) -> Any:
 
 
 def _are_equal(one: Any, other: Any) -> bool:
-    left, right = pack_state(one), pack_state(other)
+    left = pack_state(one)
+    right = pack_state(other)
     return left.keys() == right.keys() and all(
         array.shape == right[name].shape and array.tobytes() == right[name].tobytes() for name, array in left.items()
     )

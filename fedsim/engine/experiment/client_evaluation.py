@@ -100,7 +100,9 @@ class ClientEvaluation:
 
         `last_rounds` (N,) is the last round in which each client took part, or 0. By default no client has taken part.
         """
-        ids, metric, trains = self.evaluator.clients, self.evaluator.metric, ~self.is_held_out
+        ids = self.evaluator.clients
+        metric = self.evaluator.metric
+        trains = ~self.is_held_out
         last = np.zeros(len(ids), np.int64) if last_rounds is None else last_rounds[ids]
         seen = trains & ((last > 0) | (False if from_nodes is None else from_nodes.has_state))
         values = {"client": self._compute_score_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
@@ -143,9 +145,11 @@ class ClientEvaluation:
 
         A group of clients, such as the held-out ones, gets no metrics if it is empty.
         """
-        metrics, trains = dict[str, float](), ~self.is_held_out
+        metrics = dict[str, float]()
+        trains = ~self.is_held_out
         for kind, values in scores.values.items():
-            prefix, counted = f"{kind}_{scores.metric}", scores.get_scores_of_included_clients(kind)
+            prefix = f"{kind}_{scores.metric}"
+            counted = scores.get_scores_of_included_clients(kind)
             metrics |= summarize_per_client_metric(prefix, counted, self.evaluator.metric.better)
             if self.weights is not None and (known := ~np.isnan(counted)).any():
                 metrics[f"{prefix}_mean"] = float(np.average(counted[known], weights=self.weights[known]))
@@ -218,16 +222,15 @@ def evaluate_models(
     if models[0][1] is None:
         metrics = convert_to_reported_metric_names(evaluator.evaluate(models[0][0], run))
     else:
-        metrics, weighted_mean = {}, dict[str, float]()
+        metrics = {}
+        weighted_mean = dict[str, float]()
         for number, (params, members) in enumerate(models):
             if members is None or not population.weights[members].any():
                 continue
             cluster_weights = np.zeros(population.num_clients)
             cluster_weights[members] = population.select_clients(members).weights
-            share, cluster_metrics = (
-                float(population.weights[members].sum()),
-                evaluator.with_client_weights(cluster_weights).evaluate(params, run),
-            )
+            share = float(population.weights[members].sum())
+            cluster_metrics = evaluator.with_client_weights(cluster_weights).evaluate(params, run)
             weighted_mean = {
                 name: weighted_mean.get(name, 0.0) + share * value for name, value in cluster_metrics.items()
             }

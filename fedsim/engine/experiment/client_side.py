@@ -90,7 +90,8 @@ def count_gradients(
     scenario: Scenario, data: ClientData, work: LocalTrainingConfig, hooks: Sequence[ClientHooks]
 ) -> Ids:
     """Count the gradients (N,) that each client computes in a round."""
-    method, sizes = scenario.personal, data.num_examples
+    method = scenario.personal
+    sizes = data.num_examples
     steps = count_local_steps(work, data) if method is None else count_by_group(method.count_gradients, work, sizes)
     factor = prod(hook.gradients_per_step for hook in hooks)
     return steps if factor == 1 else factor * steps

@@ -367,7 +367,8 @@ class Experiment:
 
     def compute_initial_rule_metrics(self) -> tuple[RuleState, Diagnostics]:
         """Return the rule's initial state, and what it reports for a round without participants."""
-        strategy, rule = self.scenario.strategy, self.scenario.strategy.rule
+        strategy = self.scenario.strategy
+        rule = self.scenario.strategy.rule
         params, population, cohort = self.prepare_trial_round()
         state = None if rule is None else rule.start(params, population)
         return state, (rule or strategy).build_diagnostics(state, replace(cohort, round=0))
@@ -633,7 +634,8 @@ class Experiment:
         device : `cpu` or `cuda`. The default is the experiment's `device`.
         memory_folder : the folder for the clients' stored vectors. By default they stay in RAM.
         """
-        faults, server = self.scenario.faults, self.scenario.buffered_server
+        faults = self.scenario.faults
+        server = self.scenario.buffered_server
         if faults is not None and server is not None and server.arrivals is None:
             faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
         work = self._choose_client_work()

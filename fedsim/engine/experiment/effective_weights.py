@@ -42,7 +42,8 @@ def predict_effective_weights(
     if not rule.linear or (correction is not None and not correction.linear):
         return None
     state = start_without_updates(rule, np.zeros(0, np.float32) if params is None else params, population)
-    total, last_seen = np.zeros(population.num_clients), np.zeros(population.num_clients, np.int64)
+    total = np.zeros(population.num_clients)
+    last_seen = np.zeros(population.num_clients, np.int64)
     stored_work = None
     for cohort in cohorts:
         requests = rule.ask(state, cohort)

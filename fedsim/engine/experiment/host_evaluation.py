@@ -29,7 +29,8 @@ class EvaluationOnWorkers:
     """Splits an evaluation between the hosts, and decides when to do so."""
 
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
-        self._experiment, self._grid = experiment, grid
+        self._experiment = experiment
+        self._grid = grid
         self._can_split = True
         self._shortest_s = inf
         self._saved_s = 0.0
@@ -86,7 +87,8 @@ class EvaluationOnWorkers:
     @cached_property
     def _forward_passes(self) -> float:
         """The cost of one evaluation, in forward passes of one example."""
-        data, per_client = self._experiment.data, self._experiment.client_evaluation
+        data = self._experiment.data
+        per_client = self._experiment.client_evaluation
         cost = 0.0 if data.test is None else float(len(data.test))
         if per_client is None:
             return cost

@@ -170,7 +170,8 @@ def _prepare_image_dataset(data: Partitioned, channels: int) -> Partitioned:
         x: Any = data.x
         test: Any = data.test.x
         if isinstance(x, LazyArray):
-            x, test = replace(x, mean=None, std=None), replace(test, mean=None, std=None)
+            x = replace(x, mean=None, std=None)
+            test = replace(test, mean=None, std=None)
         else:  # Only the test images are stored normalized.
             test = test * data.std + data.mean
         data = replace(data, x=x, test=Examples(test, data.test.y), mean=None, std=None)

@@ -31,7 +31,8 @@ def build_message_account(
     clock: VirtualClock | None,
 ) -> MessageAccount:
     """Return the account for a run's model, codec, client hooks and server steps."""
-    codec, work = scenario.uplink or NoCompression(), scenario.client.work
+    codec = scenario.uplink or NoCompression()
+    work = scenario.client.work
     num_scalars: int | Ids | None = work.count_uploaded_scalars(scenario.client)
     if work.sends_scalars and num_scalars is None and clock is not None:
         log.warning(

@@ -32,7 +32,8 @@ _CHECKED_LAZY_ROWS = 256
 
 def restore_given_inputs(scenario: Scenario, data: Partitioned) -> Partitioned:
     """Remove an added channel axis, and turn tokens back into integers, if the model needs that."""
-    given, model = data.given_arrays, scenario.model
+    given = data.given_arrays
+    model = scenario.model
     if given is None or not (given.has_added_axis or given.has_narrow_integers):
         return data
     plain = _remove_channel_axis(data) if given.has_added_axis else data
@@ -75,7 +76,8 @@ def _has_layer(scenario: Scenario, data: Partitioned, *kinds: type[nn.Module]) -
 def _rate_fit(scenario: Scenario, data: Partitioned) -> int:
     """Return 0 if the model fails, 1 if the loss cannot read its outputs, and otherwise 2."""
     choice = TaskChoice(scenario, data)
-    output, y = choice.run_model(choice.loss), choice.trial_batch[1]
+    output = choice.run_model(choice.loss)
+    y = choice.trial_batch[1]
     if output is None:
         return 0
     try:

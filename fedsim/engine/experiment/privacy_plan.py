@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 
 def apply_budget(experiment: Experiment) -> Experiment:
     """Resolve `noise: auto`, and make clients absent when their budget is spent."""
-    scenario, privacy = experiment.scenario, experiment.scenario.privacy
+    scenario = experiment.scenario
+    privacy = experiment.scenario.privacy
     if not isinstance(privacy, ClientSidePrivacy) or privacy.budget is None or privacy.delta is None:
         return experiment
     sizes = experiment.population.num_examples
@@ -76,7 +77,9 @@ def apply_budget(experiment: Experiment) -> Experiment:
 
 def _bound_partial_steps(experiment: Experiment) -> Ids | None:
     """Return the most steps of DP-SGD for which each client ever has time, or None if only its plan limits them."""
-    work, clock, server = experiment.partial_work, experiment.clock, experiment.scenario.buffered_server
+    work = experiment.partial_work
+    clock = experiment.clock
+    server = experiment.scenario.buffered_server
     if work is None or clock is None or clock.jitter or not isinstance(experiment.scenario.privacy, DpSgd):
         return None
     if server is not None and not server.simulates_update_arrival_times:
@@ -117,7 +120,8 @@ def _iterate_started_clients(experiment: Experiment, rounds: int) -> Iterator[Id
 
 def check_model_is_private(experiment: Experiment) -> None:
     """Raise ScenarioError if the model uses the data in a way that the noise does not cover."""
-    scenario, privacy = experiment.scenario, experiment.scenario.privacy
+    scenario = experiment.scenario
+    privacy = experiment.scenario.privacy
     if privacy is None:
         return
     # A scenario that was changed in Python has not been validated again.
@@ -125,7 +129,8 @@ def check_model_is_private(experiment: Experiment) -> None:
         raise ScenarioError(f"{'.'.join(path)}: {message}")
     _ = experiment.aggregation_steps  # This rejects a default `count_noise` that is too small.
     _ = experiment.privacy_ledger  # This rejects an accountant that is not installed.
-    trainer, is_frozen = experiment.trainer, scenario.model.buffer_mode == "frozen"
+    trainer = experiment.trainer
+    is_frozen = scenario.model.buffer_mode == "frozen"
     for name, layer in trainer.module.named_modules() if privacy.kind == "dp_sgd" else ():
         if isinstance(layer, torch_private.BatchNorm) and not (is_frozen and layer.track_running_stats):
             raise ScenarioError(
@@ -142,7 +147,9 @@ def check_model_is_private(experiment: Experiment) -> None:
 
 
 def _find_written_tensor(experiment: Experiment) -> str | None:
-    model, trainer, data = experiment.scenario.model, experiment.trainer, experiment.data
+    model = experiment.scenario.model
+    trainer = experiment.trainer
+    data = experiment.data
     embedding = find_renormalized_embedding(trainer.module)
     # A second copy of a pretrained model may not fit in memory.
     if embedding or not model.is_custom_module or model.training_kernel_name == "sequential":
@@ -156,10 +163,12 @@ def _find_written_tensor(experiment: Experiment) -> str | None:
 
 def predict_privacy(experiment: Experiment) -> dict[str, Any] | None:
     """Return the summary's `privacy` after all rounds. Clients that fail, are late or stop early may spend less."""
-    ledger, rounds = experiment.privacy_ledger, experiment.scenario.rounds
+    ledger = experiment.privacy_ledger
+    rounds = experiment.scenario.rounds
     if ledger is None:
         return None
-    spending, most_steps = ledger.start(), _bound_partial_steps(experiment)
+    spending = ledger.start()
+    most_steps = _bound_partial_steps(experiment)
     for started in _iterate_started_clients(experiment, rounds):
         spending = ledger.add_round(spending, started, started, None if most_steps is None else most_steps[started])
     return ledger.summarize(spending, rounds)

@@ -16,7 +16,8 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
 
     Return None if the run reports the metric, or if that depends on the user's own client code.
     """
-    metric, (facts, additional) = get_metric_definition(name), experiment.list_used_features_and_metrics()
+    metric = get_metric_definition(name)
+    facts, additional = experiment.list_used_features_and_metrics()
     assert metric is not None, f"{name}: is not a metric"
     if is_custom_metric(name) and "told" in metric.when and find_plugins(experiment.scenario):
         return None

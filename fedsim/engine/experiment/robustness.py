@@ -25,7 +25,8 @@ def choose_attackers(scenario: Scenario, data: ClientData, world: EnvironmentInf
 
 def check_robust_rule(scenario: Scenario, population: Population, process: ParticipationProcess) -> None:
     """Raise ScenarioError if a robust rule does not fit the clients, or would skip every step."""
-    rule, participation = scenario.strategy.rule, scenario.effective_participation
+    rule = scenario.strategy.rule
+    participation = scenario.effective_participation
     if not isinstance(rule, RobustRule):
         return
     section = "strategy" if rule is scenario.strategy else "strategy.inner"

@@ -36,7 +36,8 @@ _TRIED_ROWS = 4
 
 def find_sequence_warnings(experiment: Experiment) -> Warnings:
     """Yield (scenario key, warning) pairs."""
-    scenario, data = experiment.scenario, experiment.data
+    scenario = experiment.scenario
+    data = experiment.data
     yield from _find_added_axis(experiment)
     yield from find_series_warnings(scenario, data)
     # A pretrained model has checks of its own.
@@ -49,7 +50,8 @@ def find_sequence_warnings(experiment: Experiment) -> Warnings:
 
 
 def _find_added_axis(experiment: Experiment) -> Warnings:
-    data, model = experiment.data, experiment.scenario.model
+    data = experiment.data
+    model = experiment.scenario.model
     given = data.given_arrays if isinstance(data, Partitioned) else None
     if given is None or not given.has_added_axis or len(data.input_shape) != 3 or not isinstance(model, CustomModel):
         return
@@ -98,7 +100,8 @@ class _Trial:
             self._padding = mark_padding(is_blank.astype(int)) & is_blank
 
     def find_wrong_targets(self) -> Warnings:
-        y, tokens = self._y, self._tokens
+        y = self._y
+        tokens = self._tokens
         counts = y != IGNORE_INDEX
         if y.shape == self._padding.shape and (padded := self._padding & counts).any():
             values, frequencies = np.unique(y[padded], return_counts=True)

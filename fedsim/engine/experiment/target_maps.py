@@ -34,7 +34,8 @@ def keep_targets_in_place(data: DataT) -> DataT:
         return data
     if isinstance(cast("object", data.y), LazyMasks):
         raise ScenarioError("task.move_targets: the masks of an image folder always move with it; remove this key")
-    y, test = data.y, data.test
+    y = data.y
+    test = data.test
     if data.shift is not None and test is not None:
         y, y_test = data.shift.reverse().rotate_targets(y, test.y, data.input_shape)
         test = Examples(test.x, y_test)

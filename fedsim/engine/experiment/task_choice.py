@@ -107,14 +107,16 @@ def _is_uncroppable_matrix(scenario: Scenario, data: Partitioned) -> bool:
 
 def _move_mask_channels(scenario: Scenario, data: Partitioned) -> Partitioned:
     """Apply `layout: channels_last` to masks and maps, unless the model or the loss expects them as they are stored."""
-    task, targets = scenario.task or LearningTask(), TargetSpec.from_data(data)
+    task = scenario.task or LearningTask()
+    targets = TargetSpec.from_data(data)
     if getattr(scenario.data, "layout", None) != "channels_last" or not targets.pixel_axes or task.class_axis == -1:
         return data
     if targets.channel_axis != -1 and targets.shape[:-1] != targets.image_size:
         return data
     moved = map_targets(data, lambda y: np.ascontiguousarray(np.moveaxis(y, -1, 1)))
     choice = TaskChoice(scenario, moved)
-    output, y = choice.run_model(choice.loss), choice.trial_batch[1]
+    output = choice.run_model(choice.loss)
+    y = choice.trial_batch[1]
     if output is None or output.shape[2:] != y.shape[2:]:
         return data
     try:
@@ -186,7 +188,9 @@ class TaskChoice:
         output = self.run_model(loss)
         if output is None or output.ndim != 3:
             return []
-        x, steps, fields = self.trial_batch[0], targets.size, find_input_fields(self.data)
+        x = self.trial_batch[0]
+        steps = targets.size
+        fields = find_input_fields(self.data)
         if fields is not None and fields.padded:
             steps = unpack_dict_inputs(x, fields)[ATTENTION_MASK].shape[1]
         axes = find_class_axes(output.shape, (len(x), steps))
@@ -236,7 +240,8 @@ class TaskChoice:
 
     def _needs_output_per_element(self, loss: Loss, by_pixel: Tensor) -> bool:
         """Return whether the model fits the targets only if it is built with one output for each of their elements."""
-        size, count = self._targets.size, by_pixel[0].numel()
+        size = self._targets.size
+        count = by_pixel[0].numel()
         if count >= size or (count > self._targets.num_channels and count * size > _MAX_TRIAL_VALUES):
             return False
         output = self.run_model(loss)
@@ -255,7 +260,8 @@ class TaskChoice:
 
     def _match_loss(self, output: Tensor) -> Loss:
         """Return the built-in loss that reads such outputs."""
-        targets, y = self._targets, self.trial_batch[1]
+        targets = self._targets
+        y = self.trial_batch[1]
         if targets.is_regression or not targets.shape:
             return choose_default_loss(targets)
         axes = find_class_axes(output.shape, y.shape, self._given.class_axis)
@@ -364,7 +370,8 @@ class TaskChoice:
         return "client.augment" if self.scenario.client.augment else None
 
     def _name_task(self) -> str:
-        targets, kind = self._targets, self.loss.model_output_kind
+        targets = self._targets
+        kind = self.loss.model_output_kind
         if kind == "risk" or any(metric.supported_output_kinds == ("risk",) for metric in self.task.metrics or ()):
             return "survival"
         if self._notes:

@@ -44,14 +44,17 @@ def list_stored_run_warnings(experiment: Experiment) -> list[str]:
 
 
 def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:
-    scenario, population = experiment.scenario, experiment.population
+    scenario = experiment.scenario
+    population = experiment.population
     if scenario.num_clients is None:
         yield from ((".".join(path), text) for path, text in find_empty_shares(scenario, population.num_clients))
     for path, config in walk_scenario(scenario):
         if isinstance(config, Backdoor) and population.attackers is not None:
-            key, count = "poison", population.num_examples[population.attackers.mask].max(initial=0)
+            key = "poison"
+            count = population.num_examples[population.attackers.mask].max(initial=0)
         elif isinstance(config, Similarity):
-            key, count = "share", population.num_examples.sum()
+            key = "share"
+            count = population.num_examples.sum()
         else:
             continue
         if 0 < (share := getattr(config, key)) * count <= 0.5:

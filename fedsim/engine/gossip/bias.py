@@ -40,7 +40,8 @@ class ReportBias(RoundFeature):
             state.progress = replace(state.progress, work=np.zeros((len(self.targets), len(self.targets))))
 
     def after_step(self, record: RoundRecord) -> None:
-        work, outcome = self.loop.progress.work, record.outcome
+        work = self.loop.progress.work
+        outcome = record.outcome
         if work is None:
             return
         follow_work(work, outcome.exchange, outcome.cohort.clients, outcome.steps)

@@ -111,8 +111,10 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     @cached_property
     def _sizes(self) -> MessageSizes:
-        account, settings = self.environment.account, self._settings
-        size, vectors = account.layout.size, 2 if settings.tracks_gradients else 1
+        account = self.environment.account
+        settings = self._settings
+        size = account.layout.size
+        vectors = 2 if settings.tracks_gradients else 1
         moments = MOMENT_BYTES * len(self._tensors.names) * settings.restores_variance
         weight = WEIGHT_BYTES * (read_option(self.strategy.rule, "balance") == "intervals")
         return MessageSizes(
@@ -143,7 +145,8 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     def step(self, round: int, replies: CollectedReplies) -> CompletedRound[GossipRoundResult]:
         """Finish a gossip round: each client that has trained averages its model with the models of its neighbors."""
-        strategy, train_seconds = self.strategy, replies.host_seconds
+        strategy = self.strategy
+        train_seconds = replies.host_seconds
         failures = self.call_and_record_duration("step_s", strategy.receive_train_replies, round, replies.replies)
         self.check_client_failures(round, failures)
         messages = self.call_and_record_duration(
@@ -167,8 +170,11 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         self, round: int, completed: CompletedRound[GossipRoundResult]
     ) -> tuple[GossipProgress, dict[str, float]]:
         assert self.strategy.state is not None
-        before, outcome, attendance = self.progress, completed.outcome, completed.attendance
-        exchange, trained = outcome.exchange, outcome.cohort.clients
+        before = self.progress
+        outcome = completed.outcome
+        attendance = completed.attendance
+        exchange = outcome.exchange
+        trained = outcome.cohort.clients
         sent, received, messages = count_bytes(self._sizes, before.messages, exchange)
         seconds = compute_round_seconds(self.environment, attendance, trained, exchange, self._sizes, sent, received)
         last_seen = None
@@ -206,7 +212,9 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
     def evaluate(self, round: int) -> Evaluation:
         """Evaluate the clients' own models and the mean of all models on the workers."""
         start = perf_counter()
-        strategy, experiment, count = self.strategy, self.experiment, self._settings.num_clients
+        strategy = self.strategy
+        experiment = self.experiment
+        count = self._settings.num_clients
         per_client = experiment.client_evaluation
         needs_mean = per_client is not None or bool(experiment.evaluation_hooks)
         strategy.counted = np.flatnonzero(self.find_counted())
@@ -247,7 +255,9 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return the mean model's tensors with the array "nodes" of all clients' models, and that array alone."""
-        trainer, weights, num_nodes = self.experiment.trainer, self._settings.mean_weights, self.grid.num_nodes
+        trainer = self.experiment.trainer
+        weights = self._settings.mean_weights
+        num_nodes = self.grid.num_nodes
         nodes = np.empty((len(weights), trainer.segments.full_layout.num_param_and_buffer_elements), np.float32)
         calls = {node: (self.progress.round, np.arange(node, len(weights), num_nodes)) for node in range(num_nodes)}
         for node, models in self.grid.call_nodes("read_models", calls).items():

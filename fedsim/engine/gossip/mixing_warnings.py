@@ -28,12 +28,14 @@ class MixingWarnings(RoundFeature):
     _has_warned: bool = False
 
     def before_round(self, round: int) -> None:
-        strategy, weights = self.loop.strategy, self.loop.experiment.population.weights
+        strategy = self.loop.strategy
+        weights = self.loop.experiment.population.weights
         if round == 1 and (text := describe_favoring_graph(strategy.rule, strategy.environment_info, weights)):
             log.warning("strategy.topology: warning: %s", text)
 
     def after_step(self, record: RoundRecord) -> None:
-        network, pending = self.loop.strategy.rule.asynchronous, self.loop.progress.gossip.pending
+        network = self.loop.strategy.rule.asynchronous
+        pending = self.loop.progress.gossip.pending
         if network is None or network.max_waiting is not None or self._has_warned:
             return
         count = self.loop.strategy.environment_info.num_clients
@@ -45,11 +47,13 @@ class MixingWarnings(RoundFeature):
             log.warning("strategy.asynchronous.max_waiting: warning: %s, and %s", fact, cost)
 
     def finish(self) -> None:
-        loop, progress = self.loop, self.loop.progress
+        loop = self.loop
+        progress = self.loop.progress
         mean = progress.isolated_sum / max(1, progress.training_rounds)
         if text := describe_isolation(loop.strategy.rule, mean):
             log.warning("strategy.topology: warning: %s", text)
-        active, weights = loop.find_active(), loop.experiment.population.weights
+        active = loop.find_active()
+        weights = loop.experiment.population.weights
         if text := describe_inactive(loop.strategy.rule, active, weights):
             log.warning("strategy.mean_of: warning: %s", text)
         elif active is not None:

@@ -52,7 +52,8 @@ class MessageCounts:
     def count_missed(self, live: Graph) -> Ids:
         """Return for each edge how many of the sender's earlier messages the receiver lacks."""
         pairs = live.senders * len(self.encoded) + live.receivers
-        missed, known = self.encoded[live.senders], np.isin(pairs, self.pairs)
+        missed = self.encoded[live.senders]
+        known = np.isin(pairs, self.pairs)
         missed[known] -= self.received[self.pairs.searchsorted(pairs[known])]
         return missed
 
@@ -96,7 +97,8 @@ def count_bytes(
     sizes: MessageSizes, counts: MessageCounts | None, exchange: GossipExchangeResult
 ) -> tuple[Vector, Vector, MessageCounts | None]:
     """Return U (N,), D (N,) and the next message counts. U and D include the pulled models."""
-    live, pulls = exchange.live, exchange.pulls
+    live = exchange.live
+    pulls = exchange.pulls
     if counts is None:
         size = np.float64(min(sizes.compressed, sizes.whole) + sizes.fixed)
         sent = size * live.out_degrees + sizes.pulled * pulls.out_degrees
@@ -117,10 +119,12 @@ def compute_round_seconds(
     received: Vector,
 ) -> float:
     """Return the simulated duration of a round, given the bytes from `count_bytes`."""
-    clock, arrivals = environment.clock, attendance.arrivals
+    clock = environment.clock
+    arrivals = attendance.arrivals
     if clock is None or arrivals is None:
         return 0.0
-    round, pulls = attendance.round, exchange.pulls
+    round = attendance.round
+    pulls = exchange.pulls
     ends = np.zeros(len(sent))
 
     def add_exchange(senders: Ids, steps: Ids | int, awaited: Graph, up: Vector, down: Vector) -> None:

@@ -23,7 +23,8 @@ class WarnOfDepartedClients(RoundFeature):
     def after_step(self, record: RoundRecord) -> None:
         if not self._is_watching or record.outcome.update is None:
             return
-        totals, server = self.loop.progress.totals, self.loop.experiment.scenario.buffered_server
+        totals = self.loop.progress.totals
+        server = self.loop.experiment.scenario.buffered_server
         # Under a buffered server, availability follows the simulated time.
         round = record.number if server is None else int(totals.virtual_s // server.round_s) + 1
         is_applied = self._departures.find_departed(round) & (totals.last_seen > 0)

@@ -33,7 +33,8 @@ class Probe(RoundFeature):
     _measure_error: Callable[[Vector], float] | None = None
 
     def start(self, state: RunState[Any]) -> None:
-        progress, layout = state.progress, self.loop.experiment.trainer.layout
+        progress = state.progress
+        layout = self.loop.experiment.trainer.layout
         progress.compared_rule_states = self.probe.initialize_compared_rules(progress.server.params, layout)
 
     def before_round(self, round: int) -> None:
@@ -41,8 +42,10 @@ class Probe(RoundFeature):
         self._measure_error = None
         if round % self.probe.interval:
             return
-        start, loop = perf_counter(), self.loop
-        server, compared = loop.progress.server, loop.progress.compared_rule_states
+        start = perf_counter()
+        loop = self.loop
+        server = loop.progress.server
+        compared = loop.progress.compared_rule_states
         scales = None
         if isinstance(loop.strategy, RuleStrategy):
             scales = loop.strategy.compute_stored_update_lr_scales(server, round)

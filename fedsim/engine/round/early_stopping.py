@@ -147,11 +147,9 @@ class StopConditions(RoundFeature):
             state.early_stopping = replace(state.early_stopping, finite=False)
 
     def between_rounds(self) -> tuple[str, str] | None:
-        scenario, stopping, round = (
-            self._loop.experiment.scenario,
-            self._loop.state.early_stopping,
-            self._loop.last_round,
-        )
+        scenario = self._loop.experiment.scenario
+        stopping = self._loop.state.early_stopping
+        round = self._loop.last_round
         if not stopping.finite and scenario.on_divergence == "stop":
             hint = format_plugin_location(scenario.strategy)
             return "diverged", f"round {round}: the global model is no longer finite{hint}"

@@ -26,7 +26,8 @@ from fedsim.metrics.metric import Metric
 
 def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Callbacks) -> Iterator[RoundFeature]:
     """Yield the features in the order in which they run. Those that read metrics follow those that add them."""
-    experiment, scenario = loop.experiment, loop.experiment.scenario
+    experiment = loop.experiment
+    scenario = loop.experiment.scenario
     if isinstance(loop, ServerLoop):
         if scenario.server.average_rounds is not None:
             yield AverageModels(loop, scenario.server.average_rounds)

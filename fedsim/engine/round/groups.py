@@ -27,7 +27,8 @@ class ReportGroups(RoundFeature):
         state.group_counts = np.zeros(len(self.names), np.int64)
 
     def after_step(self, record: RoundRecord) -> None:
-        cohort, state = record.outcome.cohort, self.loop.state
+        cohort = record.outcome.cohort
+        state = self.loop.state
         # A client can be in a buffer twice.
         clients = cohort.clients if cohort.delays is None else np.unique(cohort.clients)
         state.group_counts = state.group_counts + self.membership.count_members(clients)

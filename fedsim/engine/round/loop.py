@@ -204,7 +204,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     def record_round(self, round: int, completed: CompletedRound[OutcomeT], *, last: bool) -> None:
         """Count a round as completed, report its metrics, and evaluate the model if that is due."""
-        start, outcome, before = perf_counter(), completed.outcome, self.progress
+        start = perf_counter()
+        outcome = completed.outcome
+        before = self.progress
         self.state.progress, values = self.advance(round, completed)
         values |= self.compute_round_timings(completed.host_seconds)
         self.environment.add_round_to_schedule_hash(self.schedule_hash, completed.attendance)
@@ -372,7 +374,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     def compute_round_timings(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
         """Return the seconds of each phase, of the slowest host's training, of transfers, and of idle hosts."""
-        timings, hosts = dict(self.round_timings), list(host_seconds.values())
+        timings = dict(self.round_timings)
+        hosts = list(host_seconds.values())
         slowest = max(hosts, default=0.0)
         timings["train_s"] = slowest
         timings["ship_s"] = max(0.0, timings["collect_s"] - slowest)  # Two clocks may give a negative difference.

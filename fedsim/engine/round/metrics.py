@@ -214,7 +214,8 @@ class RunTotals:
         `diagnostics` holds the metrics that the aggregation rule reports. If they include estimated client weights, as
         FedAU's do, these weights are accumulated too.
         """
-        zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
+        zeros = np.zeros(num_clients)
+        counts = np.zeros(num_clients, np.int64)
         return RunTotals(
             counts,
             zeros,
@@ -248,7 +249,8 @@ class RunTotals:
             )
         last_seen = self.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
-        weights, diagnostics = self.weights, outcome.diagnostics.vectors
+        weights = self.weights
+        diagnostics = outcome.diagnostics.vectors
         if weights is not None:
             weights = weights.add_round(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
         staleness = self.staleness

@@ -37,7 +37,8 @@ class PersonalEvaluation(RoundFeature):
             self.warn_about_missing_test_examples()
             if server is not None and (text := self.explain_missing_private_parameters()):
                 self.loop.emit(Notice(run=self.loop.run_id, round=0, kind="evaluation", text=text))
-        per_client, work = self.experiment.client_evaluation, self.experiment.scenario.client.work
+        per_client = self.experiment.client_evaluation
+        work = self.experiment.scenario.client.work
         if per_client is None:
             return None
         may_warn = (
@@ -47,7 +48,8 @@ class PersonalEvaluation(RoundFeature):
         )
         if not (per_client.has_personal_models or per_client.evaluates_last_trained or may_warn):
             return None
-        clients, count = per_client.evaluator.clients, self.loop.grid.num_nodes
+        clients = per_client.evaluator.clients
+        count = self.loop.grid.num_nodes
         scores = PersonalScores(np.zeros(len(clients), bool), *np.full((2, len(clients)), np.nan))
         # Remote calls carry only plain values, so the nodes rebuild the settings of fine-tuning.
         tuning = per_client.evaluator.fine_tuning

@@ -51,7 +51,8 @@ class PrivacyAccount(RoundFeature):
 
     def after_step(self, record: RoundRecord) -> None:
         started = self.loop.list_started_clients(record.attendance, record.outcome)
-        scheduled, steps = record.attendance.scheduled, record.attendance.steps
+        scheduled = record.attendance.scheduled
+        steps = record.attendance.steps
         # In asynchronous gossip, only some of the scheduled clients train.
         if steps is not None and started is not scheduled:
             steps = steps[scheduled.searchsorted(started)]

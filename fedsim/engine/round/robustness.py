@@ -12,7 +12,8 @@ from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.tenths import by_tenth
 from fedsim.server.collusion import add_common_row
 
-ATTACKERS, SKIPPED = "num_attackers", "num_skipped"
+ATTACKERS = "num_attackers"
+SKIPPED = "num_skipped"
 
 
 @dataclass
@@ -23,7 +24,8 @@ class Robustness(RoundFeature):
 
     def after_choice(self, round: int, work: RoundWork) -> RoundWork:
         loop = self.loop
-        attack, attackers = loop.experiment.scenario.attack, loop.experiment.population.attackers
+        attack = loop.experiment.scenario.attack
+        attackers = loop.experiment.population.attackers
         if attack is None or attackers is None or not attack.defines("collude"):
             return work
         if not attackers.mark(loop.environment.get_participants(round), round).any():
@@ -32,7 +34,9 @@ class Robustness(RoundFeature):
         return add_common_row(attack, attackers, work, loop.grid, server)
 
     def after_step(self, record: RoundRecord) -> None:
-        attackers, progress, values = self.loop.experiment.population.attackers, self.loop.progress, {}
+        attackers = self.loop.experiment.population.attackers
+        progress = self.loop.progress
+        values = {}
         if attackers is not None:
             values[ATTACKERS] = float(attackers.mark(record.outcome.cohort.clients, record.number).sum())
         record.values |= values
@@ -42,7 +46,8 @@ class Robustness(RoundFeature):
             progress.totals = replace(progress.totals, counts=counts)
 
     def before_evaluation(self, round: int) -> dict[str, float]:
-        totals, population = self.loop.progress.totals, self.loop.experiment.population
+        totals = self.loop.progress.totals
+        population = self.loop.experiment.population
         if not totals.counts:
             return {}
         metrics = {}
@@ -52,7 +57,8 @@ class Robustness(RoundFeature):
             metrics["skipped_steps"] = totals.counts[SKIPPED]
         if not totals.effective_weights.sum() > 0:
             return metrics
-        shares, honest = totals.effective_weights / totals.effective_weights.sum(), population.training_clients
+        shares = totals.effective_weights / totals.effective_weights.sum()
+        honest = population.training_clients
         if population.attackers is not None:
             metrics["attacker_weight"] = float(shares[population.attackers.mask].sum())
             honest = honest[~population.attackers.mask[honest]]

@@ -88,7 +88,8 @@ class RunSelection(RoundFeature):
 
     def _choose(self, selector: Selector, state: SelectionState, round: int) -> None:
         """Let an adaptive selector choose, and tell the environment and the strategy."""
-        scenario, population = self.experiment.scenario, self.experiment.population
+        scenario = self.experiment.scenario
+        population = self.experiment.population
         present = self.experiment.process.cohort(round)
         available, added = self._split_off_attackers(present)
         parts = self.strategy, self.loop.grid, self.environment
@@ -126,7 +127,8 @@ class RunSelection(RoundFeature):
         return clients[(seconds <= (clock.deadline_s or np.inf)) & ~find_dropouts(traces, round, clients, seconds)]
 
     def after_step(self, record: RoundRecord) -> None:
-        attendance, outcome = record.attendance, record.outcome
+        attendance = record.attendance
+        outcome = record.outcome
         if self._counts_places:
             self._places[attendance.scheduled] += 1
         if self._selector is None:
@@ -155,7 +157,8 @@ class RunSelection(RoundFeature):
 
     def before_evaluation(self, round: int) -> dict[str, float]:
         """Return the shares of the places so far, by tenth of the clients' availability."""
-        availability, population = self.experiment.availability, self.experiment.population
+        availability = self.experiment.availability
+        population = self.experiment.population
         if availability is None or not self._counts_places or not self._places.any():
             return {}
         clients = population.training_clients
@@ -173,7 +176,8 @@ class RunSelection(RoundFeature):
 
     def finish(self) -> None:
         """Warn about a custom selector that has had no effect."""
-        process, rounds = self.experiment.process, range(1, self.loop.last_round + 1)
+        process = self.experiment.process
+        rounds = range(1, self.loop.last_round + 1)
         unasked = list(find_unasked_selectors(process))
         if (adaptive := self._selector) is not None and isinstance(adaptive, PluginConfig):
             offers = (self._split_off_attackers(process.cohort(round))[0] for round in rounds)
@@ -189,7 +193,8 @@ class RunSelection(RoundFeature):
 
     def save_cohorts(self, path: Path) -> None:
         """Write the cohorts of a selector other than `uniform` as a schedule file."""
-        state, rounds = self._find_holder(self.loop.state).selection, self.loop.last_round
+        state = self._find_holder(self.loop.state).selection
+        rounds = self.loop.last_round
         if not rounds or not isinstance(self.experiment.scenario.participation.select, Selector):
             return
         process = self.experiment.process

@@ -28,12 +28,15 @@ class ServerEvaluation:
 
     def begin(self, round: int, scored: ServerState, for_summary: dict[str, float]) -> PendingEvaluation:
         """Evaluate the models of `scored`. If that holds an average, also score the latest model on the test set."""
-        loop, experiment, progress = self._loop, self._loop.experiment, self._loop.progress
+        loop = self._loop
+        experiment = self._loop.experiment
+        progress = self._loop.progress
         # The models are taken now, because the next round changes the state while the thread evaluates.
         shared_models = self._strategy.list_models(scored)
         models = [(experiment.trainer.build_full_model(params), members) for params, members in shared_models]
         latest = None if scored is progress.server else experiment.trainer.build_full_model(progress.server.params)
-        evaluator, per_client = experiment.evaluator, experiment.client_evaluation
+        evaluator = experiment.evaluator
+        per_client = experiment.client_evaluation
         is_between = 0 < round < experiment.scenario.rounds
         can_overlap = self._executor is not None and is_between and not loop.awaits_evaluations
         # The rounds up to the next evaluation will take about as long as those since the last one.
@@ -47,14 +50,16 @@ class ServerEvaluation:
         earlier_s = perf_counter() - began
 
         def evaluate() -> Evaluation:
-            start, vectors = perf_counter(), {}
+            start = perf_counter()
+            vectors = {}
             metrics = evaluate_models(evaluator, experiment.population, models, run)
             if latest is not None:
                 beside = evaluate_models(evaluator, experiment.population, [(latest, None)], run)
                 metrics |= {LATEST + name: value for name, value in beside.items()}
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, progress.totals.last_seen, from_nodes)
-                metrics, vectors = metrics | statistics, scores.to_named_arrays()
+                metrics = metrics | statistics
+                vectors = scores.to_named_arrays()
             seconds = perf_counter() - start
             self._hosts.record_duration(seconds)
             return Evaluation(metrics | from_hooks, earlier_s + seconds, vectors, for_summary)

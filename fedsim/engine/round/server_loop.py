@@ -69,7 +69,9 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return CompletedRound(self.environment.compute_round_attendance(round), outcome, replies.host_seconds)
 
     def advance(self, round: int, completed: CompletedRound[RoundResult]) -> tuple[TrainingState, dict[str, float]]:
-        server, outcome, attendance = self.strategy.state, completed.outcome, completed.attendance
+        server = self.strategy.state
+        outcome = completed.outcome
+        attendance = completed.attendance
         assert server is not None
         traffic = record_traffic(self.environment, outcome)
         work = measure_work(self.experiment.population, outcome.cohort) if self._counts_work else None
@@ -78,7 +80,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         self.plugin_metrics.accept(self._rule_metrics)
         if len(reports := self.plugin_metrics.drop_replaced(outcome.reports)) < len(outcome.reports):
             outcome = replace(outcome, reports=reports)
-        rule, population = self.experiment.scenario.strategy, self.experiment.population
+        rule = self.experiment.scenario.strategy
+        population = self.experiment.population
         values = compute_round_metrics(outcome, totals, traffic, attendance, rule, population, self.trained_params)
         return replace(self.progress, round=round, server=server, totals=totals), values
 
@@ -102,7 +105,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     def build_per_client_metrics(
         self, round: int, completed: CompletedRound[RoundResult]
     ) -> dict[str, npt.NDArray[Any]]:
-        outcome, population = completed.outcome, self.experiment.population
+        outcome = completed.outcome
+        population = self.experiment.population
         vectors = {name: one for name, one in outcome.diagnostics.vectors.items() if name not in SUMMED_DIAGNOSTICS}
         self.csv.client_values.add(round, vectors, population.num_clients, outcome.cohort.clients)
         strategy = self.experiment.scenario.strategy

@@ -30,8 +30,10 @@ class StepWarnings(RoundFeature):
     _warned: set[str] = field(default_factory=set)
 
     def after_step(self, record: RoundRecord) -> None:
-        outcome, experiment = record.outcome, self.loop.experiment
-        rule, found = experiment.scenario.strategy.rule, list[tuple[str, str]]()
+        outcome = record.outcome
+        experiment = self.loop.experiment
+        rule = experiment.scenario.strategy.rule
+        found = list[tuple[str, str]]()
         if len(outcome.cohort) and WEIGHT in outcome.diagnostics.vectors and hasattr(rule, "cutoff"):
             found += _find_dominant_client(rule, outcome, experiment.population)
         if len(outcome.cohort) and isinstance(rule, RobustRule) and rule.over == "stored":

@@ -20,7 +20,9 @@ FAILURES_AFTER_SENDING = ("message_loss", "non-finite")
 
 def record_traffic(environment: ParticipationSimulator, outcome: RoundResult) -> dict[str, float]:
     """Return the metrics `bytes_down` and `bytes_up` of a completed round, and add the round to the account."""
-    round, account, messages = outcome.cohort.round, environment.account, outcome.messages
+    round = outcome.cohort.round
+    account = environment.account
+    messages = outcome.messages
     patch_rank = sum(report.patch_rank for report in outcome.reports.values())
     if messages is None:
         nobody = np.zeros(0, np.int64)

@@ -33,13 +33,15 @@ def find_server_pause(
     experiment: Experiment, before: Parameters, after: Parameters, outcome: RoundResult
 ) -> str | None:
     """Return why a round changed neither the global nor a personal model, or None if it changed one."""
-    size, round = experiment.trainer.layout.size, outcome.cohort.round
+    size = experiment.trainer.layout.size
+    round = outcome.cohort.round
     # Most rounds change the last bias, which saves a pass over the model.
     if (size and before[size - 1] != after[size - 1]) or not np.array_equal(before[:size], after[:size]):
         return None
     if any(report.patch_rank for report in outcome.reports.values()):
         return None
-    scenario, has_cohort = experiment.scenario, bool(len(outcome.cohort))
+    scenario = experiment.scenario
+    has_cohort = bool(len(outcome.cohort))
     is_withheld = has_cohort and size > 0 and experiment.own_rule is None and outcome.update is None
     has_trained = has_cohort or (scenario.personal is not None and scenario.personal.trains_offline)
     if not has_trained:
@@ -98,9 +100,12 @@ class PauseReporter(RoundFeature):
         return self.loop.state.pause or Pause()
 
     def after_step(self, record: RoundRecord) -> None:
-        experiment, outcome, round = self.loop.experiment, record.outcome, record.number
+        experiment = self.loop.experiment
+        outcome = record.outcome
+        round = record.number
         if isinstance(outcome, RoundResult):
-            before, after = record.before.server.params, self.loop.progress.server.params
+            before = record.before.server.params
+            after = self.loop.progress.server.params
             cause = find_server_pause(experiment, before, after, outcome)
         else:
             cause = find_gossip_pause(experiment, outcome)
@@ -137,7 +142,8 @@ class PauseReporter(RoundFeature):
 
     def _explain(self, round: int) -> tuple[str, str]:
         """Return the responsible key and the message."""
-        scenario, pause = self.loop.experiment.scenario, self.pause
+        scenario = self.loop.experiment.scenario
+        pause = self.pause
         first = round - pause.rounds + 1
         span = f"round {round}" if first == round else f"rounds {first} to {round}"
         fact = f"the model did not change in {span}"

@@ -97,7 +97,8 @@ def _estimate_memory_seconds(experiment: Experiment) -> tuple[float, float]:
 
 def estimate_training_seconds(experiment: Experiment) -> float:
     """Estimate the seconds that a run's training takes on one core, to within a factor of about three."""
-    scenario, data = experiment.scenario, experiment.data
+    scenario = experiment.scenario
+    data = experiment.data
     share = estimate_participation(experiment)
     examples = experiment.trainer.predict_examples_per_client(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.examples_per_step))

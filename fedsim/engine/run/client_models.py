@@ -41,10 +41,8 @@ def write_client_models(
     groups = []  # Each has a server model, the clients to fetch, and the ids of their records.
     for number, (params, members) in enumerate(models):
         cluster_clients = np.arange(num_clients) if members is None else members
-        stateful_clients, example = (
-            np.intersect1d(cluster_clients, with_state),
-            np.setdiff1d(cluster_clients, with_state)[:1],
-        )
+        stateful_clients = np.intersect1d(cluster_clients, with_state)
+        example = np.setdiff1d(cluster_clients, with_state)[:1]
         groups += [(params, stateful_clients, stateful_clients), (params, example, np.full(len(example), -1 - number))]
     layout = trainer.segments.full_layout
     all_names = layout.names + layout.buffers.names

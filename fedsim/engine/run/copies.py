@@ -35,7 +35,8 @@ log = logging.getLogger(__name__)
 def separate_copy(folder: Path, original: Path, scenario: Scenario, run: str) -> None:
     """Make the copy in `folder` the run with the id `run`: in its files, checkpoints and database."""
     record = read_run_record(folder, tags=True)
-    old_run, address = record.started.run, resolve_run_database_address(folder, scenario.metrics.store)
+    old_run = record.started.run
+    address = resolve_run_database_address(folder, scenario.metrics.store)
     with reporting_disk_errors(folder):
         target = locate_checkpoints(scenario, folder, run)
         for checkpoint in list_checkpoints(locate_checkpoints(scenario, folder, old_run)):

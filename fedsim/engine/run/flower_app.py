@@ -191,7 +191,8 @@ def _run_flower_app_and_save_metrics(
     hosts: int,
     address: str,
 ) -> float:
-    run, store = new_run_id(), str(folder.path.absolute().parent / "fedsim.db")
+    run = new_run_id()
+    store = str(folder.path.absolute().parent / "fedsim.db")
     text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(
         settings, indent=1, default=str
     )
@@ -217,7 +218,8 @@ def _run_flower_app_and_save_metrics(
             store=store,
         )
     )
-    status, seconds = "failed", 0.0
+    status = "failed"
+    seconds = 0.0
     error: BaseException | None = None
     with folder.open_rounds(list_csv_columns(CSV_COLUMNS)) as csv:
         app_recorder = _FlowerAppMetricsWriter(run, csv, recorder, ScheduleHash(num_nodes))
@@ -233,7 +235,8 @@ def _run_flower_app_and_save_metrics(
             )
             status = "completed"
         except KeyboardInterrupt as stop:
-            status, error = "interrupted", stop
+            status = "interrupted"
+            error = stop
         except Exception as failure:  # The user's ServerApp may raise anything.
             error = failure
         app_participation.close()  # This records the last round, which has no successor to end it.

@@ -46,7 +46,8 @@ def open_flower_grid(
 
     `link` is the `Grid` that connects a running Flower app to its nodes. If it is None, a Flower simulation is started.
     """
-    num_nodes, stateful = experiment.num_nodes, experiment.has_client_state
+    num_nodes = experiment.num_nodes
+    stateful = experiment.has_client_state
     training = experiment.trainer.describe()
     if link is not None:
         yield FlowerGrid(

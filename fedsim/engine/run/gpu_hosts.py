@@ -26,7 +26,8 @@ def require_cuda_if_requested(engine: Engine) -> None:
 
 def suggest_gpu(experiment: Experiment, notice: NoticeCallback) -> None:
     """Suggest `--device cuda` if a GPU is visible and a long run does not set a device."""
-    scenario, engine = experiment.scenario, experiment.scenario.engine
+    scenario = experiment.scenario
+    engine = experiment.scenario.engine
     if isinstance(engine, FlowerEngine) or engine.device is not None or get_requested_device(engine) != "cpu":
         return
     # Quadratics are solved in closed form on the CPU.
@@ -75,7 +76,8 @@ def place_hosts_on_ray_gpus(engine: RayEngine, nodes: int, at_most: int, notice:
         return None
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
     if not local and not (hosts and engine.gpus_per_host):  # The placement depends on the machines that will join.
-        max_hosts, gpus_per_host = max(1, min(hosts or nodes, at_most)), engine.gpus_per_host or 1.0
+        max_hosts = max(1, min(hosts or nodes, at_most))
+        gpus_per_host = engine.gpus_per_host or 1.0
         cluster.choose_number_of_hosts(
             "auto",
             max_hosts,

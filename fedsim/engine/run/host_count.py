@@ -21,7 +21,8 @@ MODEL_COPIES_PER_HOST = 20
 
 def estimate_participation(experiment: Experiment) -> Vector:
     """Return how often each client trains per round, on average."""
-    clients, server = experiment.data.num_clients, experiment.scenario.buffered_server
+    clients = experiment.data.num_clients
+    server = experiment.scenario.buffered_server
     if server is not None:
         return np.full(clients, (server.buffer or 1) / clients)
     probabilities = experiment.process.probabilities

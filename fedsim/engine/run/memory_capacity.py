@@ -73,16 +73,19 @@ def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientSt
 
     Only the clients that will take part are counted. Return None if clients keep no state.
     """
-    scenario, count = experiment.scenario, experiment.population.num_clients
+    scenario = experiment.scenario
+    count = experiment.population.num_clients
     ever_seen = np.ones(count)
     tier: str
     if isinstance(scenario.strategy, PeerRule):
         # A round keeps the state from before it beside the new one, and the published model.
-        label, tier = "client models", scenario.memory.tier
+        label = "client models"
+        tier = scenario.memory.tier
         published = 4 * experiment.trainer.layout.num_param_and_buffer_elements
         bytes_per_client = 2 * experiment.client_state.bytes_per_client + published
     elif any(array.is_large for array in experiment.client_state.arrays.values()):
-        label, tier = "client memories", scenario.memory.tier
+        label = "client memories"
+        tier = scenario.memory.tier
         bytes_per_client = experiment.client_state.bytes_per_client
         offline = scenario.personal is not None and scenario.personal.trains_offline
         offline = offline or any(hooks.trains_offline for hooks in experiment.client_hooks)
@@ -97,7 +100,8 @@ def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientSt
     if tier == "disk":
         free = shutil.disk_usage(folder).free
     elif isinstance(engine, RayEngine) and engine.address != "local":
-        tier, free = CLUSTER_RAM, None
+        tier = CLUSTER_RAM
+        free = None
     else:
         free = read_free_ram()
     by_node = np.bincount(np.arange(count) % experiment.num_nodes, ever_seen, experiment.num_nodes)
@@ -111,7 +115,9 @@ def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeE
 
     The result is keyed by the `id` of the object that holds the memory, so that data shared by runs counts once.
     """
-    trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
+    trainer = experiment.trainer
+    data = experiment.data
+    nodes = experiment.num_nodes
     # A new stored update exists for a moment beside the one that it replaces.
     memories = 2 * estimate.total_bytes if estimate is not None and estimate.tier == "ram" else 0
     # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.

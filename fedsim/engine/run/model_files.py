@@ -30,7 +30,8 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
     arrays : the final model's tensors, as saved in params.npz.
     folder : the run's folder.
     """
-    config, trainer = experiment.scenario.model, experiment.trainer
+    config = experiment.scenario.model
+    trainer = experiment.trainer
     lora = find_lora(config)
     if lora is None and not (isinstance(config, HuggingFace) and config.train != "head"):
         return

@@ -82,7 +82,8 @@ def open_training_backend(
     require_cuda_if_requested(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_status_message)
     state_estimate = check_local_memory_capacity(experiment, folder)
-    engine, reason = experiment.scenario.engine, ""
+    engine = experiment.scenario.engine
+    reason = ""
     if isinstance(engine, AutoEngine):
         engine, reason = choose_engine(experiment, engine)
         log.info("engine: %s", reason)
@@ -99,7 +100,8 @@ def open_training_backend(
             assert isinstance(grid, RayGrid)
             check_cluster_ram_capacity(experiment, state_estimate, grid.hosts.list_machines())
         report_idle_gpus(experiment, grid, notice or ignore_status_message)
-        grid.choice_reason, grid.predicted_memory = reason, footprint
+        grid.choice_reason = reason
+        grid.predicted_memory = footprint
         with using_idle_cores(count_cores_of_local_hosts(grid)):
             yield grid
 
@@ -167,7 +169,8 @@ def _open_multiprocess_backend(
     requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
     hosts = min(at_most, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
     if plan.device == "cuda":
-        placement, gpus = place_hosts_on_local_gpus(engine, at_most), gpu.list_visible_gpus()
+        placement = place_hosts_on_local_gpus(engine, at_most)
+        gpus = gpu.list_visible_gpus()
         hosts = placement.hosts
         plan = replace(
             plan, gpu_share=placement.memory_fraction, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts))
@@ -234,7 +237,8 @@ def _open_ray_backend(
                 at_most=at_most,
             )
         else:
-            hosts, plan = placement.hosts, replace(plan, gpu_share=placement.memory_fraction)
+            hosts = placement.hosts
+            plan = replace(plan, gpu_share=placement.memory_fraction)
         is_elastic = engine.hosts == "auto" or (engine.hosts is None and placement is not None)
         create = RayGrid if local else partial(ClusterGrid, max_hosts=max_hosts if is_elastic else None)
         grid = create(

@@ -112,7 +112,8 @@ class RunOutputs:
 
         A resumed run that got less far than before gets its earlier results back. Without the lock, no file is written.
         """
-        path, backup = self._folder.path, self.backup
+        path = self._folder.path
+        backup = self.backup
         holds_lock = self._folder.holds_lock()
         is_indexed = is_restored = False
         try:

@@ -287,7 +287,8 @@ class Run:
         return plot_run(self.summary, self.rounds)
 
     def __repr__(self) -> str:
-        name, rounds = self.summary.get("name"), self.summary.get("rounds", 0)
+        name = self.summary.get("name")
+        rounds = self.summary.get("rounds", 0)
         return f"Run({self.id}, {name}, {self.status} after {rounds} rounds, {self.folder})"
 
     def _repr_html_(self) -> str:

@@ -67,7 +67,9 @@ def build_run_started_event(
 
 def describe_population(experiment: Experiment, folder: Path) -> None:
     """Write what `Run.clients` could otherwise learn only by loading the data."""
-    population, membership, availability = experiment.population, experiment.membership, experiment.availability
+    population = experiment.population
+    membership = experiment.membership
+    availability = experiment.availability
     probabilities = population.probabilities
     if probabilities is not None and population.held_out is not None:
         probabilities = probabilities * ~population.held_out

@@ -159,7 +159,8 @@ class RunSession:
         self.recorder = self.outputs.recorder
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
-        self.startup_s, self.peak_memory_bytes = 0.0, 0
+        self.startup_s = 0.0
+        self.peak_memory_bytes = 0
         self.empty_run_warning: str | None = None
         self.num_rollbacks = self.num_notices = 0
         self.engine_description: dict[str, Any] = {}
@@ -204,10 +205,12 @@ class RunSession:
                 with self.signals.install_handlers(), gpu.translate_gpu_errors():
                     status = yield from self._open_backend_and_train(shutdown)
             except Stopped as stop:
-                status, error = "interrupted", stop
+                status = "interrupted"
+                error = stop
                 stop.args = (f"{stop.description} {self._describe_interruption()}",)
             except FedsimError as failure:
-                status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
+                status = "diverged" if isinstance(failure, NonFiniteError) else "failed"
+                error = failure
             except Exception as failure:
                 error = explain_plugin_or_out_of_memory_error(self.scenario, failure)
             finally:
@@ -221,7 +224,8 @@ class RunSession:
 
     def _open_backend(self, stack: ExitStack) -> NodeGrid:
         """Start the hosts. If one lacks the native library, a new `auto` run starts them again with PyTorch."""
-        notice, work = self._notice, self.scenario.client
+        notice = self._notice
+        work = self.scenario.client
         backend = open_training_backend(
             self.experiment, self.folder.path, self.ray, notice, self.flower, self.fork_server
         )
@@ -254,7 +258,8 @@ class RunSession:
         """
         with ExitStack() as stack:
             grid = self._open_backend(stack)
-            requested, self.device = self.device, _despite_lost_hosts(grid, grid.get_device_name)
+            requested = self.device
+            self.device = _despite_lost_hosts(grid, grid.get_device_name)
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
             reported = list_reported_metrics(*self.experiment.list_used_features_and_metrics())
@@ -372,10 +377,12 @@ class RunSession:
         """Save the clients' personalized tensors to clients.npy, while the workers that hold them still run."""
         if not self.folder.holds_lock():
             return
-        trainer, count = self.experiment.trainer, self.experiment.population.num_clients
+        trainer = self.experiment.trainer
+        count = self.experiment.population.num_clients
         models: ServerModels
         if isinstance(loop, ServerLoop):
-            models, names = loop.strategy.list_models(loop.get_result()), trainer.personal_tensor_names
+            models = loop.strategy.list_models(loop.get_result())
+            names = trainer.personal_tensor_names
         else:
             from fedsim.clients.gossip.node import OWN_MODELS
 
@@ -421,7 +428,8 @@ class RunSession:
         assert self.loop is not None
         self.recorder.flush()
         self.loop.csv.flush_to_disk()
-        round, grid = self.loop.last_round, self.loop.grid
+        round = self.loop.last_round
+        grid = self.loop.grid
 
         def save_nodes(folder: Path | RemoteCheckpointFolder) -> Digests:
             if isinstance(folder, RemoteCheckpointFolder):
@@ -508,7 +516,8 @@ class RunSession:
         before = reproducible_numerics.update_fingerprint(stored, now)
         for name in names if before else ():
             if before.get(name) != now.get(name):
-                was, value = before.get(name, "unknown"), now.get(name, "unknown")
+                was = before.get(name, "unknown")
+                value = now.get(name, "unknown")
                 text = f"{name} was {was}, is {value}; the results may not be bitwise identical"
                 if self.strict:
                     raise ScenarioError(f"{self.folder.path}: {text}; leave out --strict to resume anyway")

@@ -35,7 +35,8 @@ def check_storage(
     ScenarioError : a host cannot write there.
     DiskError : the driver cannot.
     """
-    scenario, engine = experiment.scenario, experiment.scenario.engine
+    scenario = experiment.scenario
+    engine = experiment.scenario.engine
     nodes: Sequence[int] = ()
     if isinstance(grid, WorkerPoolGrid):
         nodes = [own[0] for own in grid.nodes_by_host if own]

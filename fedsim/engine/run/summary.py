@@ -63,7 +63,9 @@ def build_summary(session: SessionState, status: str, error: str | None) -> dict
 
     If the run failed, `error` is the error message.
     """
-    loop, experiment, scenario = session.loop, session.experiment, session.scenario
+    loop = session.loop
+    experiment = session.experiment
+    scenario = session.scenario
     heuristics = experiment.compute_initial_rule_metrics()[1].heuristics if loop else ()
     # In gossip, no model is personalized, because there is no global model for it to differ from.
     personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()

@@ -78,7 +78,8 @@ class TrainedModel:
 
     def build_module(self, arrays: Mapping[str, npt.NDArray[Any]]) -> torch.nn.Module:
         """Return the module with these tensors, in evaluation mode and with the hooks that select its logits."""
-        config, shapes = self.config, self.record["model"]
+        config = self.config
+        shapes = self.record["model"]
         if isinstance(config, RecurrentNetwork) and shapes["sequence"]:
             config = replace(config, form=SequenceForm(**shapes["sequence"]))
         module = build_model(

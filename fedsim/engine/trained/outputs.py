@@ -18,7 +18,8 @@ USE_MODULE = "call the module that `run.load_model()` returns, with inputs that 
 def check_task(record: Mapping[str, Any]) -> None:
     """Raise ScenarioError unless an example's target is a class, or a row of numbers or of binary labels."""
     model = record["model"]
-    kind, axes = model["output_kind"], len(model["target_shape"])
+    kind = model["output_kind"]
+    axes = len(model["target_shape"])
     if kind == "risk" or axes > 1 or (axes and (kind == "classes" or model["num_classes"] > 2)):
         task = "survival" if kind == "risk" else "targets that are sequences or masks"
         raise ScenarioError(f"predict covers classification and regression, but not {task}; {USE_MODULE}")

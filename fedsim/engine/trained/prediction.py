@@ -44,7 +44,8 @@ def predict(
     model: TrainedModel, module: torch.nn.Module, data: Any, client: int | None, reading: Mapping[str, Any]
 ) -> pd.DataFrame:
     """Return the result of `Run.predict`. `reading` has the caller's values of `READING_KEYS`."""
-    record, settings = model.record, model.metadata.scenario["data"]
+    record = model.record
+    settings = model.metadata.scenario["data"]
     _check_inputs(model)
     check_task(record)
     size = int(np.clip(MAX_BATCH_VALUES // prod(record["model"]["input_shape"]), 1, MAX_BATCH_EXAMPLES))

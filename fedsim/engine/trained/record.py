@@ -21,8 +21,10 @@ from fedsim.task import choose_default_loss
 
 def build_record(experiment: Experiment) -> dict[str, Any]:
     """Return all that `load_model` and `predict` would otherwise learn from the training data."""
-    data, scenario = experiment.data, experiment.scenario
-    targets, fields = TargetSpec.from_data(data), find_input_fields(data)
+    data = experiment.data
+    scenario = experiment.scenario
+    targets = TargetSpec.from_data(data)
+    fields = find_input_fields(data)
     loss = (experiment.task and experiment.task.loss) or choose_default_loss(targets)
     form = scenario.model.form if isinstance(scenario.model, RecurrentNetwork) else None
     personal = scenario.personal

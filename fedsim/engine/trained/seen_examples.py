@@ -11,7 +11,9 @@ from fedsim.data.fingerprints import Hashes
 from fedsim.run_folder.formats.preprocessing import SeenExamples
 from fedsim.scenario import Scenario
 
-TEST, VALIDATION, OWN = "test", "validation", "clients' own test"
+TEST = "test"
+VALIDATION = "validation"
+OWN = "clients' own test"
 
 
 def list_scored_examples(scenario: Scenario, data: ClientData) -> dict[str, Hashes] | None:

@@ -83,12 +83,14 @@ def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | 
         return None
     try:
         source = RunMetadata.read(folder)
-        record, seen = read_preprocessing(folder), SeenExamples.read(folder)
+        record = read_preprocessing(folder)
+        seen = SeenExamples.read(folder)
         inherited = read_summary(folder).get(WARM_START, {}).get("unreliable")
     except (ScenarioError, *METADATA_ERRORS):
         return WarmStart(folder, None, None, (f"{folder} has no readable record of its data, so nothing is checked",))
     if "model" not in record and (data := _load_data_again(source)) is not None:
-        record, seen = describe_data(data) | record, list_seen_examples(data)
+        record = describe_data(data) | record
+        seen = list_seen_examples(data)
     own = describe_data(experiment.data)
     differences = list(_list_differences(record, own)) if record else []
     if experiment.privacy_ledger is not None:
@@ -152,7 +154,8 @@ def _list_data_files(experiment: Experiment, source: RunMetadata) -> list[dict[s
 
 def _list_split_changes(part: str, experiment: Experiment, source: RunMetadata) -> dict[str, Any]:
     """Return the source's value of each key that gives this run other examples in `part`."""
-    data, seed_key = experiment.data, get_split_seed_key(experiment.scenario.data)
+    data = experiment.data
+    seed_key = get_split_seed_key(experiment.scenario.data)
     assert isinstance(data, Partitioned)
     is_given = data.given_arrays is not None and data.given_arrays.has_test_set
     is_random = data.time_split is None

@@ -303,7 +303,8 @@ def _describe_variance(section: Mapping[str, Any], latest: Mapping[str, float]) 
 
 
 def _describe_bias(summary: Mapping[str, Any], latest: Mapping[str, float]) -> dict[str, str]:
-    title, section = "bias of the weights", summary.get("objective_tv", {})
+    title = "bias of the weights"
+    section = summary.get("objective_tv", {})
     if "objective_tv" not in latest:
         return {title: f"{NOT_MEASURED}: {section['missing']}"} if "missing" in section else {}
     doubt = f", unreliable: {section['unreliable']}" if "unreliable" in section else ""

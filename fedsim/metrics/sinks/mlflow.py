@@ -82,7 +82,8 @@ class MlflowSink(Sink):
     patience_s = 120.0  # a remote server may be slow
 
     def __init__(self, experiment: str, tracking: str | None) -> None:
-        self._experiment, self._tracking = experiment, tracking
+        self._experiment = experiment
+        self._tracking = tracking
         self._client: Any = None
         self._experiment_id = self._run_id = ""
         self._started: RunStarted | None = None

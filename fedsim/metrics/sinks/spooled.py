@@ -18,7 +18,8 @@ from fedsim.metrics.spool import UndeliveredEventFile
 
 log = logging.getLogger(__name__)
 
-FIRST_RETRY_S, MAX_RETRY_S = 0.5, 30.0
+FIRST_RETRY_S = 0.5
+MAX_RETRY_S = 30.0
 HEARTBEAT_S = 30.0
 
 
@@ -179,4 +180,5 @@ class SpoolingSink(Sink):
         self._warned = True
 
     def _reset_retry_delay(self) -> None:
-        self._wait_s, self._retry_at = FIRST_RETRY_S, 0.0
+        self._wait_s = FIRST_RETRY_S
+        self._retry_at = 0.0

@@ -78,7 +78,9 @@ class WandbSink(Sink):
     patience_s = 120.0  # finishing a run uploads its remaining data
 
     def __init__(self, folder: Path, project: str, mode: Literal["online", "offline"] | None) -> None:
-        self._folder, self._project, self._mode = folder, project, mode
+        self._folder = folder
+        self._project = project
+        self._mode = mode
         self._run: Any = None
         self._exit_code = 1  # until the run reports how it ended
 

@@ -15,7 +15,8 @@ from fedsim.core.privacy_kinds import ALL_PRIVACY_KINDS
 from fedsim.models.lora.config import Lora
 from fedsim.models.lora.factors import Array, get_factor_name_suffix
 
-_A, _B = get_factor_name_suffix("A"), get_factor_name_suffix("B")
+_A = get_factor_name_suffix("A")
+_B = get_factor_name_suffix("B")
 
 
 def mask_components(layout: Layout, ranks: Ids) -> rng.Mask:

@@ -96,7 +96,8 @@ class AdapterLayout:
         """
         tensors = {**self.layout.split_into_views(params), **self.frozen_factors}
         for layer in self.layer_names:
-            b, a = tensors[layer + get_factor_name_suffix("B")], tensors[layer + get_factor_name_suffix("A")]
+            b = tensors[layer + get_factor_name_suffix("B")]
+            a = tensors[layer + get_factor_name_suffix("A")]
             yield b.astype(np.float64), a.astype(np.float64)
 
     def iterate_factor_updates(self, updates: Array) -> Iterator[tuple[Array, Array]]:

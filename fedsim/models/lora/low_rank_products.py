@@ -40,7 +40,8 @@ def compute_squared_norm_of_product_sum(left: Vector, right: Vector) -> float:
     If the total rank is low, the norm is computed from the factors, without forming the sum.
     """
     wide, tall = _concatenate_low_rank_factors(left, right)
-    (m, rank), n = wide.shape, tall.shape[1]
+    m, rank = wide.shape
+    n = tall.shape[1]
     if rank * (m + n) < m * n:
         # Rounding can make the result negative. `maximum` keeps NaN, unlike `max`.
         return float(np.maximum(compute_squared_norms_of_products(wide[None], tall[None])[0], 0.0))
@@ -66,7 +67,8 @@ def compute_low_rank_inner_products(left: Vector, right: Vector, *, crossed: boo
     """
     count, _, rank = left.shape
     wide, tall = _concatenate_low_rank_factors(left, right)
-    products, step = np.empty((count, count)), max(1, _MAX_GRAM_ENTRIES // (count * rank * rank))
+    products = np.empty((count, count))
+    step = max(1, _MAX_GRAM_ENTRIES // (count * rank * rank))
     for first in range(0, count, step):
         part = slice(first * rank, (first + step) * rank)
         lefts = matmul_reproducibly(wide[:, part].T, wide).reshape(-1, rank, count, rank)  # L_i' L_j

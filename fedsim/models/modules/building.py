@@ -95,7 +95,8 @@ def build_parameter_layout(module: nn.Module, mode: str = "average") -> Layout:
     BatchNorm statistics are treated. Frozen parameters are left out, because they are never sent to the server.
     """
     named = [(name, value) for name, value in module.named_parameters() if value.requires_grad]
-    names, shapes = tuple(name for name, _ in named), tuple(tuple(value.shape) for _, value in named)
+    names = tuple(name for name, _ in named)
+    shapes = tuple(tuple(value.shape) for _, value in named)
     return Layout(names, shapes, build_buffer_layout(module, mode))
 
 

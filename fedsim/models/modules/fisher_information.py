@@ -62,7 +62,8 @@ def _compute_fisher_by_autograd(
     leaves = {name: weight.detach().requires_grad_() for name, weight in weights.items()}
     total = torch.zeros(sum(weight.numel() for weight in weights.values()), dtype=torch.float64, device=x.device)
     # cuDNN is turned off because it has no backward pass for a recurrent module in evaluation mode.
-    enabled, torch.backends.cudnn.enabled = torch.backends.cudnn.enabled, False
+    enabled = torch.backends.cudnn.enabled
+    torch.backends.cudnn.enabled = False
     try:
         with torch.enable_grad():
             for example in x:

@@ -140,9 +140,12 @@ def _cut_traced_graph(module: nn.Module, x: Tensor) -> _Split | None:
     root = nn.Sequential(module)
     # A frozen submodule is one operation, so that it need not be traceable.
     graph = fx_tracing.trace(root, records_len=True, records_buffers=True, is_leaf=_is_frozen)
-    nodes, interpreter = list(graph.nodes), fx.Interpreter(root, graph=graph)
+    nodes = list(graph.nodes)
+    interpreter = fx.Interpreter(root, graph=graph)
     interpreter.env[nodes[0]] = x.clone()
-    done, live, cut = {nodes[0]}, [nodes[0]], 0
+    done = {nodes[0]}
+    live = [nodes[0]]
+    cut = 0
     random_generators.seed_global_generators(TRIAL_SEED, x.device)
     for position, node in enumerate(nodes[1:-1], 1):
         value = interpreter.env[node] = interpreter.run_node(node)
@@ -207,7 +210,8 @@ def _try_split(module: nn.Module, x: Tensor, split: _Split) -> FrozenBackbone | 
         pairs = zip(tensors, own_tensors, strict=True)
         if operations != own_operations or not all(_are_close(*pair, tolerance) for pair in pairs):
             return None
-    shape, saved_flops = tuple(features.shape[1:]), flops.forward - head_flops.forward
+    shape = tuple(features.shape[1:])
+    saved_flops = flops.forward - head_flops.forward
     return FrozenBackbone(backbone, Part(module, head), shape, saved_flops, head_flops, initial, modes)
 
 

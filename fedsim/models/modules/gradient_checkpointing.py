@@ -42,10 +42,12 @@ def _enable_block_checkpointing(module: Any) -> bool:
         return True
     if isinstance(module, torch.jit.ScriptModule):
         return False
-    is_container, has_blocks = isinstance(module, nn.ModuleList | nn.Sequential), False
+    is_container = isinstance(module, nn.ModuleList | nn.Sequential)
+    has_blocks = False
     for child in module.children():
         if is_container and _is_checkpointable_block(child):
-            child.forward, has_blocks = MethodType(_forward_with_checkpoint, child), True
+            child.forward = MethodType(_forward_with_checkpoint, child)
+            has_blocks = True
         else:
             has_blocks |= _enable_block_checkpointing(child)
     return has_blocks

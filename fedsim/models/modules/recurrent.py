@@ -76,7 +76,8 @@ def run_gru(x: Tensor, inputs: nn.Module, state: nn.Module, all_steps: bool) -> 
     for from_input in projected.unbind(1):
         from_state = state(h)  # (B, 3H)
         gates = (from_input[:, : 2 * hidden] + from_state[:, : 2 * hidden]).sigmoid()
-        reset, keep = gates[:, :hidden], gates[:, hidden:]
+        reset = gates[:, :hidden]
+        keep = gates[:, hidden:]
         new = (from_input[:, 2 * hidden :] + reset * from_state[:, 2 * hidden :]).tanh()
         h = new + keep * (h - new)  # (1 - z) n + z h
         steps.append(h)

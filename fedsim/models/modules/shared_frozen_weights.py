@@ -81,7 +81,8 @@ def share_frozen_parameters(
 
 def are_tensors_bitwise_equal(one: Tensor, other: Tensor) -> bool:
     """Return whether two contiguous CPU tensors of the same size hold the same bytes, without copying them."""
-    left, right = _view_as_bytes(one), _view_as_bytes(other)
+    left = _view_as_bytes(one)
+    right = _view_as_bytes(other)
     parts = (slice(first, first + _COMPARED_BYTES) for first in range(0, len(left), _COMPARED_BYTES))
     return all(np.array_equal(left[part], right[part]) for part in parts)
 
@@ -93,7 +94,9 @@ class SharedMemorySegment:
     """
 
     def __init__(self, file: int, key: str, frozen: Mapping[str, Tensor]) -> None:
-        self.key, self._file, self._offsets = key, file, _compute_parameter_byte_offsets(frozen)
+        self.key = key
+        self._file = file
+        self._offsets = _compute_parameter_byte_offsets(frozen)
         self._types = {name: (value.dtype, value.shape) for name, value in frozen.items()}
         weakref.finalize(self, os.close, file)
         self._copies = {"cpu": self.memory_map_tensors()}
@@ -144,7 +147,8 @@ def _find_shareable_parameters(module: nn.Module) -> dict[str, Tensor]:
 
 def _compute_parameter_byte_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
     """Return the byte offset at which each frozen parameter is stored in a shared memory segment."""
-    offsets, end = {}, 0
+    offsets = {}
+    end = 0
     for name, value in frozen.items():
         # Each parameter keeps its original memory alignment, because alignment can affect rounding in Intel's MKL.
         offsets[name] = end + (value.data_ptr() - end) % _ALIGNMENT
@@ -161,7 +165,8 @@ def _find_or_create_shared_memory(frozen: Mapping[str, Tensor]) -> tuple[SharedM
         [(name, value.dtype, value.shape) for name, value in frozen.items()],
         _compute_parameter_byte_offsets(frozen),
     )
-    key, total = sha256(repr(signature).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
+    key = sha256(repr(signature).encode()).hexdigest()[:16]
+    total = sum(value.nbytes for value in frozen.values())
     with _lock_shared_memory_registry() as folder:
         for segment in _list_shared_memory_segments(key, frozen, folder):
             names = segment.find_equal_parameters(frozen)
@@ -170,7 +175,8 @@ def _find_or_create_shared_memory(frozen: Mapping[str, Tensor]) -> tuple[SharedM
             ):  # Otherwise it is another model with these shapes.
                 break
         else:
-            segment, names = _create_segment(key, frozen), [*frozen]
+            segment = _create_segment(key, frozen)
+            names = [*frozen]
         if folder is not None and segment not in _segments and shared_files.has_anonymous_files():
             segment.register_for_other_processes(folder)
         _segments.add(segment)

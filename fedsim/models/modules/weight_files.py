@@ -100,10 +100,8 @@ def match_state_dict_names(saved: Collection[str], wanted: Collection[str]) -> d
     for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):
         if all(name.startswith(prefix) and name.removeprefix(prefix) in wanted for name in saved):
             return {name: name.removeprefix(prefix) for name in saved}
-    saved_names, module_names = (
-        _map_unprefixed_to_full_tensor_names(saved),
-        _map_unprefixed_to_full_tensor_names(wanted),
-    )
+    saved_names = _map_unprefixed_to_full_tensor_names(saved)
+    module_names = _map_unprefixed_to_full_tensor_names(wanted)
     matches = {
         name: module_names[bare] for bare, name in saved_names.items() if bare in module_names and name not in wanted
     }

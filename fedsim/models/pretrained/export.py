@@ -85,13 +85,15 @@ def write_adapter(config: Model, module: nn.Module, trained: Arrays, data: DataD
     }
     save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
     settings = deepcopy(vars(module)["peft_config"][PEFT_ADAPTER_NAME])
-    settings.modules_to_save, settings.inference_mode = sorted(layers) or None, True
+    settings.modules_to_save = sorted(layers) or None
+    settings.inference_mode = True
     for key in ("target_modules", "exclude_modules"):  # peft keeps sets, whose order differs between processes.
         setattr(settings, key, sorted(getattr(settings, key) or ()) or None)
     if isinstance(config, HuggingFace):
         snapshot = config.locate_files()
         settings.base_model_name_or_path = config.path if snapshot.commit else str(snapshot.folder)
-        settings.revision, settings.task_type = snapshot.commit, _PEFT_TASKS.get(config.head)
+        settings.revision = snapshot.commit
+        settings.task_type = _PEFT_TASKS.get(config.head)
         _describe_model(config, module, data).save_pretrained(folder / BASE_CONFIG_FOLDER)
         _save_preprocessor(config, module, data, folder)
     _write_classes(data, folder)

@@ -81,7 +81,9 @@ def _find_padding_side(model: PretrainedOptions, module: PreTrainedModel) -> Lit
     end = getattr(config, "eos_token_id", None)
     # BART and T5 classify at the end token.
     ids = _choose_tokens(module) + ([end] if module.config.is_encoder_decoder and isinstance(end, int) else [])
-    ones, zeros, padding = [1] * len(ids), [0] * 4, [config.pad_token_id] * 4
+    ones = [1] * len(ids)
+    zeros = [0] * 4
+    padding = [config.pad_token_id] * 4
     logits = _compute_logits(model, module, [(ids, ones), (ids + padding, ones + zeros), (padding + ids, zeros + ones)])
     if not logits:
         return "right"

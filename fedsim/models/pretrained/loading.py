@@ -179,7 +179,8 @@ def load_model(model: PretrainedOptions, num_outputs: int) -> nn.Module:
 @contextmanager
 def silence_transformers() -> Iterator[None]:
     """Hide the progress bars and the loading reports of transformers, which every worker would print."""
-    level, shows_bars = library_logging.get_verbosity(), library_logging.is_progress_bar_enabled()
+    level = library_logging.get_verbosity()
+    shows_bars = library_logging.is_progress_bar_enabled()
     library_logging.set_verbosity_error()
     library_logging.disable_progress_bar()
     try:

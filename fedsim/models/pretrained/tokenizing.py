@@ -197,7 +197,8 @@ class TextEncoder:
         return next((index for index, end in enumerate(ends) if end > position), len(ends))
 
     def _truncate_and_shift(self, rows: Sequence[Row]) -> TokenizedTexts:
-        ids, targets = [], []
+        ids = []
+        targets = []
         for tokens, counts, num_start_tokens in rows:
             prompt_length = [*counts, True].index(True)
             kept = choose_kept_positions(len(tokens), prompt_length, num_start_tokens, self.max_length)

@@ -60,5 +60,6 @@ class AdaBelief(UpdateTransform):
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         # s, from the new m
         second = self.beta2 * state.moments.second + (1 - self.beta2) * (update - first) ** 2 + self.eps
-        mean, square = first / (1 - self.beta1**count), second / (1 - self.beta2**count)
+        mean = first / (1 - self.beta1**count)
+        square = second / (1 - self.beta2**count)
         return MomentsWithStepCount(Moments(first, second), count), mean / (np.sqrt(square) + self.eps)

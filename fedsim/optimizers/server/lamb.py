@@ -66,7 +66,8 @@ class Lamb(UpdateTransform):
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.moments.second + (1 - self.beta2) * update**2  # u
-        mean, square = first / (1 - self.beta1**count), second / (1 - self.beta2**count)
+        mean = first / (1 - self.beta1**count)
+        square = second / (1 - self.beta2**count)
         x = server.params.astype(np.float64)
         step = mean / (np.sqrt(square) + self.eps) - self.weight_decay * x  # r
         bounds = (0, len(x)) if server.layout is None else server.layout.offsets

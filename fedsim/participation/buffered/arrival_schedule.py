@@ -134,7 +134,8 @@ class AsyncServerStepCursor:
     """
 
     def __init__(self, schedule: UpdateArrivalSchedule, max_staleness: int | None = None) -> None:
-        self._schedule, self._max_staleness = schedule, max_staleness
+        self._schedule = schedule
+        self._max_staleness = max_staleness
         self._restart_schedule()
 
     def _restart_schedule(self) -> None:

@@ -64,7 +64,9 @@ def build_schedule_from_arrival_list(
     >>> [(step.time_s, step.cohort.staleness.tolist()) for step in schedule.recorded_steps]
     [(1.0, [0]), (2.5, [1]), (2.5, [1])]
     """
-    times, repeats, number = [0.0], Counter[tuple[int, int]](), 0
+    times = [0.0]
+    repeats = Counter[tuple[int, int]]()
+    number = 0
     dispatched: list[list[TrainingJob]] = [[] for _ in arrivals]
     arrived: list[list[TrainingJob]] = [[] for _ in arrivals]
     has_uploaded: set[int] = set()

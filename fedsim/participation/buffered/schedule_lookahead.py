@@ -22,7 +22,8 @@ class AsyncCohortLookahead:
     """
 
     def __init__(self, schedule: UpdateArrivalSchedule, count: int) -> None:
-        self._schedule, self._count = schedule, count
+        self._schedule = schedule
+        self._count = count
         self._restart_schedule()
 
     def _restart_schedule(self) -> None:
@@ -73,7 +74,10 @@ def summarize_async_schedule(
     The summary holds the number of updates per step, the peak numbers of model versions and training jobs in use, and
     the simulated duration.
     """
-    cursor, sizes, versions, jobs = AsyncServerStepCursor(schedule, max_staleness), [], 1, 0
+    cursor = AsyncServerStepCursor(schedule, max_staleness)
+    sizes = []
+    versions = 1
+    jobs = 0
     for number in range(1, steps + 1):
         versions = max(versions, len(cursor.model_versions_in_training) + 1)  # Add one for the current model.
         sizes.append(len(cursor.move_to_server_step(number).arrived))

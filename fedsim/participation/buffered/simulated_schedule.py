@@ -92,7 +92,8 @@ class _IdleClientPool:
         idle = self._available.copy()
         idle[np.fromiter(self._busy, np.int64, len(self._busy))] = False
         idle_ids = np.flatnonzero(idle)
-        self._pool, self.size = np.empty(len(available), np.int64), len(idle_ids)
+        self._pool = np.empty(len(available), np.int64)
+        self.size = len(idle_ids)
         self._pool[: self.size] = idle_ids
 
     def advance_to_round(self, round: int) -> None:
@@ -121,7 +122,8 @@ class _AsyncServerSimulation:
     """A discrete-event simulation of clients that train concurrently and send updates to an asynchronous server."""
 
     def __init__(self, schedule: SimulatedAsyncSchedule) -> None:
-        self._schedule, self._server = schedule, schedule.server
+        self._schedule = schedule
+        self._server = schedule.server
         self._idle = _IdleClientPool(schedule.process)
         self._draws = _draw_training_job_random_values(schedule.clock, schedule.faults)
         self._running: list[tuple[float, int, TrainingJob]] = []
@@ -137,7 +139,8 @@ class _AsyncServerSimulation:
 
     def run(self) -> Iterator[ServerStep]:
         """Simulate client updates arriving at an asynchronous server, and yield a step when its buffer fills."""
-        size, limit = self._server.buffer or 1, self._server.max_staleness
+        size = self._server.buffer or 1
+        limit = self._server.max_staleness
         while True:
             arrived: list[TrainingJob] = []
             dropped: list[TrainingJob] = []
@@ -157,14 +160,16 @@ class _AsyncServerSimulation:
                 self._mark_client_idle_after_job(job)
             self._version += 1
             yield ServerStep(self._version, self._now, tuple(self._dispatched), tuple(arrived), tuple(dropped))
-            self._dispatched, self._repeats = [], Counter()
+            self._dispatched = []
+            self._repeats = Counter()
 
     def _advance_to_next_job_end(self, buffered: int) -> TrainingJob:
         """Advance the simulated time until a client's training job ends, and return that job.
 
         Idle clients are started first, up to the asynchronous server's `concurrency` limit.
         """
-        idle, round_s = self._idle, self._server.round_s
+        idle = self._idle
+        round_s = self._server.round_s
         if self._free_slots:
             idle.advance_to_round(floor(self._now / round_s) + 1)
         while True:
@@ -193,7 +198,8 @@ class _AsyncServerSimulation:
             steps, seconds = self._schedule.shorten(client, self._version, is_first, factor)
         deadline_s = self._schedule.clock.deadline_s
         if deadline_s is not None and seconds > deadline_s:
-            seconds, loss = deadline_s, "deadline"
+            seconds = deadline_s
+            loss = "deadline"
         job = TrainingJob(
             number, client, self._version, self._repeats[client], self._now, self._now + seconds, loss, steps
         )
@@ -206,7 +212,8 @@ class _AsyncServerSimulation:
         """Record that the server holds an update of this client, unless an injected NaN makes it reject this one."""
         if client in self._has_uploaded:
             return
-        faults, seed = self._schedule.faults, self._schedule.clock.seed
+        faults = self._schedule.faults
+        seed = self._schedule.clock.seed
         # The nodes inject only the NaNs, so the other faults must not take precedence here.
         nan = 0.0 if faults is None else faults.nan
         if not nan or not Faults(nan=nan).draw_faults(seed, self._version + 1, np.array([client]))["nan"].item():

@@ -40,7 +40,9 @@ class UpdateArrivalStatistics:
 
 def compute_arrival_statistics(steps: Iterable[ServerStep], num_clients: int) -> UpdateArrivalStatistics:
     """Count the client updates, training time and staleness over one or more asynchronous server steps."""
-    arrivals, busy_s, staleness = np.zeros(num_clients, np.int64), np.zeros(num_clients), np.zeros(1, np.int64)
+    arrivals = np.zeros(num_clients, np.int64)
+    busy_s = np.zeros(num_clients)
+    staleness = np.zeros(1, np.int64)
     first: list[ServerStep] = []
     dropped = jobs = 0
     for step in steps:
@@ -52,7 +54,8 @@ def compute_arrival_statistics(steps: Iterable[ServerStep], num_clients: int) ->
         np.add.at(staleness, step.cohort.staleness, 1)
         if jobs < NUM_JOBS_TO_PLOT:
             first.append(step)
-        dropped, jobs = dropped + len(step.dropped), jobs + len(step.arrived) + len(step.dropped)
+        dropped = dropped + len(step.dropped)
+        jobs = jobs + len(step.arrived) + len(step.dropped)
     return UpdateArrivalStatistics(step.number, step.time_s, arrivals, busy_s, staleness, dropped, tuple(first))
 
 
@@ -132,7 +135,8 @@ def build_client_speed_table(
     The columns are: clients, seconds per update, updates, target weight and effective weight. If there are more than
     `max_rows` clients, they are divided into that many groups. Clients that sent no update get a separate row.
     """
-    seen, unseen = np.flatnonzero(stats.arrivals), np.flatnonzero(stats.arrivals == 0)
+    seen = np.flatnonzero(stats.arrivals)
+    unseen = np.flatnonzero(stats.arrivals == 0)
     ranked = seen[np.argsort(stats.busy_s[seen] / stats.arrivals[seen], kind="stable")]
     groups = [group for group in (*np.array_split(ranked, max_rows), unseen) if len(group)]
     return [

@@ -67,7 +67,9 @@ class ClientGroupsProcess:
     @cached_property
     def sampling_design(self) -> SamplingDesign | None:
         """The designs of the groups, if all have one. Those that follow the scenario's own process share its draw."""
-        designs, sharing, shared = [], [], None
+        designs = []
+        sharing = []
+        shared = None
         for k, (group, part) in enumerate(zip(self.groups, self.parts, strict=True)):
             design = get_design_of_part(part)
             if design is None:
@@ -84,7 +86,8 @@ class ClientGroupsProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the IDs of a round's participants, from all client groups that have joined and not left."""
-        cohorts, everyone = [np.zeros(0, np.int64)], None
+        cohorts = [np.zeros(0, np.int64)]
+        everyone = None
         for k, (group, part) in enumerate(zip(self.groups, self.parts, strict=True)):
             if not group.is_active(round):
                 continue

@@ -48,7 +48,8 @@ class MinParticipationGapProcess:
 
     def _reset_participation_history(self) -> None:
         self._last = np.full(self.num_clients, _NEVER, np.int64)
-        self._round, self._cohort = 0, np.zeros(0, np.int64)
+        self._round = 0
+        self._cohort = np.zeros(0, np.int64)
 
     @property
     def num_clients(self) -> int:

@@ -173,7 +173,8 @@ class Trace(Participation):
         if rounds > _MAX_CHECKED_ROUNDS or len(process.cohort(1)) or process.find_seen(range(1, rounds + 1)).any():
             return None
         last_round_s = process.offset_s + (rounds - 1) * self.round_s
-        first_start, end = process.start_s.min(), process.end_s.max()
+        first_start = process.start_s.min()
+        end = process.end_s.max()
         if first_start > last_round_s:
             text = f"the first window starts at {first_start:.15g} s, after the last round at {last_round_s:.15g} s"
             return f"{text}: use offset_s"
@@ -217,7 +218,8 @@ def _locate(trace: Trace, folder: str) -> Path:
 
 
 def _choose_stretch(trace: Trace, log: DeviceLog) -> tuple[float, float]:
-    begin_s, end_s = 0.0, log.last_s
+    begin_s = 0.0
+    end_s = log.last_s
     if log.clock.is_plain:
         # A table of Unix times must not restart in 1970.
         skipped = min(float(trace.offset_s), log.first_s)

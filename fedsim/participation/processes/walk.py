@@ -105,7 +105,9 @@ class RandomWalkProcess:
     probabilities: None = None
 
     def __init__(self, seed: int, steps: RandomWalkTransitions, tokens: int, gamma: float) -> None:
-        self.seed, self.tokens, self.gamma = seed, tokens, gamma
+        self.seed = seed
+        self.tokens = tokens
+        self.gamma = gamma
         self._steps = steps
         count = len(steps.base_probabilities)
         positions = create_generator(seed, "participation.walk.start").integers(count, size=tokens)
@@ -129,7 +131,8 @@ class RandomWalkProcess:
         gives the initial state.
         """
         block = min(max(0, round - 1) // STEPS_PER_BLOCK, len(self._starts) - 1)
-        cached_round, (x, positions) = block * STEPS_PER_BLOCK, self._starts[block]
+        cached_round = block * STEPS_PER_BLOCK
+        x, positions = self._starts[block]
         if cached_round <= self._cache[0] <= round:
             cached_round, x, positions = self._cache
         x = x.copy()

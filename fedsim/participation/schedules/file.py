@@ -179,7 +179,8 @@ def _validate_schedule_archive(path: Path, archive: zipfile.ZipFile, initial_sig
     with archive.open("matrix.npy") as member:
         _check_npy_matrix_header(path, member, (rounds, (clients + 7) // 8))
         start = member.tell()
-        digest, padding_bits = sha256(), 0
+        digest = sha256()
+        padding_bits = 0
         row_bytes = (clients + 7) // 8
         for block in _read_matrix_row_blocks(member, rounds, row_bytes):
             digest.update(block.tobytes())

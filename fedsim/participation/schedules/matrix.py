@@ -224,7 +224,8 @@ def _parse_cells(path: Path, rows: _Rows) -> Mask:
 
 def _find_member_rows(path: Path, rows: _Rows, group: NamedGroupEnvironment, ids: ClientIds | None) -> Ids:
     """Return each member's row. Labels refer to the whole run, whose other clients need no row."""
-    names, count = group.outer.client_names, group.outer.num_clients
+    names = group.outer.client_names
+    count = group.outer.num_clients
     _reject_transposed(path, rows, names)
     if len(rows.records) == count:
         return np.argsort(_find_clients(path, rows, group.outer, ids))[group.members]
@@ -250,7 +251,8 @@ def _reject_transposed(path: Path, rows: _Rows, names: ClientNames) -> None:
 
 
 def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
-    names, count = world.client_names, world.num_clients
+    names = world.client_names
+    count = world.num_clients
     _reject_transposed(path, rows, names)
     if len(rows.records) != count:
         hint = _explain_row_count(rows, names, count)
@@ -260,7 +262,8 @@ def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientId
 
 
 def _check_labels(path: Path, rows: _Rows, match: ClientMatch, advice: str) -> list[int]:
-    problems, seen = [], set()
+    problems = []
+    seen = set()
     for (line, _), label, position in zip(rows.records, rows.labels or (), match.positions, strict=False):
         if position == UNKNOWN:
             problems.append(Problem(str(path), line, 1, "", f"{label!r} does not exist ({match.allowed}); {advice}"))

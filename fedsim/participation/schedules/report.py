@@ -17,7 +17,8 @@ def schedule_statistics_to_dict(
     """Return the statistics of a participation schedule as a dict for JSON, with None for undefined values."""
     expected = summary.probabilities
     observed = summary.participation_rates
-    gap_lengths, num_gaps = np.flatnonzero(summary.gap_histogram), summary.gap_histogram.sum()
+    gap_lengths = np.flatnonzero(summary.gap_histogram)
+    num_gaps = summary.gap_histogram.sum()
     numbers: dict[str, Any] = {
         "clients": summary.num_clients,
         "rounds": summary.rounds,
@@ -58,7 +59,8 @@ def schedule_statistics_to_dict(
 
 def build_schedule_statistics_table(numbers: dict[str, Any]) -> list[tuple[str, str, str]]:
     """Format the statistics of a participation schedule as table rows of (quantity, expected, observed)."""
-    rounds, clients = numbers["rounds"], numbers["clients"]
+    rounds = numbers["rounds"]
+    clients = numbers["clients"]
     gaps = _format_number(numbers["gap_mean"])
     if numbers["gap_mean"] is not None:
         gaps += f" (median {numbers['gap_median']:,}, longest {numbers['gap_max']:,})"
@@ -100,7 +102,8 @@ def bin_by_doubling(counts: Counts, first: int) -> list[tuple[str, float]]:
     >>> bin_by_doubling(np.array([1, 0, 2, 1]), first=0)
     [('0', 0.25), ('1', 0.0), ('2-3', 0.75)]
     """
-    bins, start = [], first
+    bins = []
+    start = first
     while counts[start:].any():
         end = start + max(1, start - first)
         name = f"{start}" if end == start + 1 else f"{start}-{end - 1}"

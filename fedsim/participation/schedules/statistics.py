@@ -21,7 +21,8 @@ from fedsim.participation.processes.markov import MarkovProcess
 from fedsim.participation.processes.uniform import UniformProcess
 
 Counts = npt.NDArray[np.int64]
-MAX_HEAT_MAP_ROWS, MAX_HEAT_MAP_COLUMNS = 240, 480
+MAX_HEAT_MAP_ROWS = 240
+MAX_HEAT_MAP_COLUMNS = 480
 
 
 @dataclass(frozen=True, eq=False)
@@ -94,16 +95,23 @@ def summarize_participation_process(
 ) -> ScheduleSummary:
     """Run a participation process through rounds 1..`rounds` and return its statistics."""
     clients = process.num_clients
-    bands, columns = min(clients, MAX_HEAT_MAP_ROWS), min(rounds, MAX_HEAT_MAP_COLUMNS)
-    sizes, worst = np.zeros(rounds, np.int64), np.zeros(rounds, np.int64)
-    mean_age, gaps = np.zeros(rounds), np.zeros(rounds + 1, np.int64)
-    taken, last = np.zeros(clients, np.int32), np.zeros(clients, np.int32)
+    bands = min(clients, MAX_HEAT_MAP_ROWS)
+    columns = min(rounds, MAX_HEAT_MAP_COLUMNS)
+    sizes = np.zeros(rounds, np.int64)
+    worst = np.zeros(rounds, np.int64)
+    mean_age = np.zeros(rounds)
+    gaps = np.zeros(rounds + 1, np.int64)
+    taken = np.zeros(clients, np.int32)
+    last = np.zeros(clients, np.int32)
     presence = np.zeros((bands, columns))
     membership = membership or Membership((0, clients))
     group_sizes = np.diff(membership.boundaries).tolist()
     by_group = np.zeros((len(group_sizes), rounds), np.int64)
     places = None if membership.order is None else np.argsort(membership.order)
-    stayed, sum_last, oldest, oldest_left = 0, 0, 0, clients
+    stayed = 0
+    sum_last = 0
+    oldest = 0
+    oldest_left = clients
     for round in range(1, rounds + 1):
         cohort = process.cohort(round)
         before = last[cohort]

@@ -29,10 +29,13 @@ from fedsim.core.training_step import TrainingStep
 from fedsim.participation.selection_round import Feedback, SelectionRound
 from fedsim.participation.selector import Selector
 
-SQUARED_LOSSES, EXAMPLES = "oort_squared_losses", "oort_examples"
-EXPLORATION_DECAY, MIN_EXPLORATION = 0.95, 0.2
+SQUARED_LOSSES = "oort_squared_losses"
+EXAMPLES = "oort_examples"
+EXPLORATION_DECAY = 0.95
+MIN_EXPLORATION = 0.2
 UNTRIED_PER_PLACE = 5
-PACER_ROUNDS, PACER_STEP = 20, 5.0
+PACER_ROUNDS = 20
+PACER_STEP = 5.0
 
 
 @dataclass(frozen=True)
@@ -95,7 +98,8 @@ class Oort(Selector):
 
     def select(self, state: OortState, round: SelectionRound) -> Ids:
         is_known = state.last_rounds[round.available] > 0
-        known, untried = round.available[is_known], round.available[~is_known]
+        known = round.available[is_known]
+        untried = round.available[~is_known]
         exploration = max(self.exploration * EXPLORATION_DECAY**round.number, min(self.exploration, MIN_EXPLORATION))
         places = floor((1 - exploration) * round.size + 1e-9)
         places = min(max(places, round.size - len(untried)), len(known))
@@ -117,7 +121,8 @@ class Oort(Selector):
     def observe(self, state: OortState, round: SelectionRound, feedback: Feedback) -> OortState:
         clients = feedback.replied
         mean_squares = feedback.reports[SQUARED_LOSSES] / np.maximum(feedback.reports[EXAMPLES], 1)
-        utilities, last_rounds = state.utilities.copy(), state.last_rounds.copy()
+        utilities = state.utilities.copy()
+        last_rounds = state.last_rounds.copy()
         utilities[clients] = round.num_examples[clients] * np.sqrt(mean_squares)
         last_rounds[clients] = round.number
         exploited = clients[state.last_rounds[clients] > 0]
@@ -157,7 +162,8 @@ def pace(percentile: float, history: Vector, round: int) -> float:
     """Return the percentile for a round: accept slower clients if the utility stagnates, and fewer if it jumps."""
     if round < 2 * PACER_ROUNDS or round % PACER_ROUNDS:
         return percentile
-    earlier, later = history[:PACER_ROUNDS].sum(), history[PACER_ROUNDS:].sum()
+    earlier = history[:PACER_ROUNDS].sum()
+    later = history[PACER_ROUNDS:].sum()
     if abs(later - earlier) <= 0.1 * earlier:
         return min(100.0, percentile + PACER_STEP)
     if abs(later - earlier) >= 5 * earlier:

@@ -63,7 +63,10 @@ def read_log(path: Path, format: LogFormat) -> DeviceLog:
 @lru_cache(maxsize=16)
 def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors) -> tuple[DeviceLog, list[str]]:
     rows = read_rows(path, format)
-    devices, start, end, is_online = rows.devices, rows.start, rows.end, rows.is_online
+    devices = rows.devices
+    start = rows.start
+    end = rows.end
+    is_online = rows.is_online
     latest = start if end is None else np.fmax(start, end)
     last_row = int(latest.argmax())
     observed_s = last_s = float(latest[last_row])

@@ -97,7 +97,8 @@ class _Reader:
         names, devices = self._read_devices()
         is_online = self._read_states()
         times, clock = self._read_times(devices)
-        start, end = times[0], times[1] if len(times) > 1 else None
+        start = times[0]
+        end = times[1] if len(times) > 1 else None
         if clock.is_plain:
             self._reject(start < 0, "start", lambda cell: f"must be at least 0, got {cell}")
         if end is not None:
@@ -107,7 +108,9 @@ class _Reader:
         return LogRows(names, devices, start, end, is_online, self.cells.lines, clock, self.doubts)
 
     def _check_shape(self) -> None:
-        cells, roles, format = self.cells, self.roles, self.format
+        cells = self.cells
+        roles = self.roles
+        format = self.format
         faults = {
             "has no rows below its header": not len(cells.lines),
             "has sessions, but `timeout_s` is for heartbeats; remove that key": "end" in roles and format.timeout_s,
@@ -121,7 +124,8 @@ class _Reader:
         for fault in (fault for fault, holds in faults.items() if holds):
             raise ReadError(cells.path, fault, cells.header_line)
         # A short row is fine if only ignored columns are missing.
-        width, needed = len(cells.names), max(roles.values())
+        width = len(cells.names)
+        needed = max(roles.values())
         ragged = [row for row, count in cells.irregular.items() if not needed < count <= width]
         self._reject_rows(ragged, "", lambda row: f"has {cells.irregular[row]} fields instead of {width}")
         raise_if_file_has_problems(cells.path, self.problems)
@@ -163,7 +167,8 @@ class _Reader:
 
         from fedsim.tabular.times import NUMBER, TimeError, parse_times
 
-        cells, format = self.cells, self.format
+        cells = self.cells
+        format = self.format
         roles = [role for role in ("time", "start", "end") if role in self.roles]
         indices = [self.roles[role] for role in roles]
         numbers = self._parse_numbers(indices)
@@ -220,7 +225,8 @@ class _Reader:
         self._reject_rows(rows, self.cells.names[index], lambda row: explain(column.take([row])[0].strip()[:40]))
 
     def _reject_rows(self, rows: Sequence[int], key: str, explain: Callable[[int], str]) -> None:
-        path, lines = str(self.cells.path), self.cells.lines
+        path = str(self.cells.path)
+        lines = self.cells.lines
         self.problems += [Problem(path, int(lines[row]), 1, key, explain(row)) for row in rows[:_NAMED_ROWS]]
         if rest := rows[_NAMED_ROWS:]:
             self.problems.append(Problem(path, int(lines[rest[0]]), 1, "", f"... and {len(rest):,} more"))

@@ -26,7 +26,9 @@ class Sessions:
     def merge(cls, num_devices: int, devices: Ids, start: Vector, end: Vector) -> Sessions:
         """Sort sessions, and join those of a device that touch or overlap."""
         if not (has_length := start < end).all():
-            devices, start, end = devices[has_length], start[has_length], end[has_length]
+            devices = devices[has_length]
+            start = start[has_length]
+            end = end[has_length]
         devices, start, end = merge_availability_windows(devices, start, end)
         return cls(devices.searchsorted(np.arange(num_devices + 1)), start, end)
 
@@ -91,7 +93,9 @@ def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> Rows
     [[0, 1], [0.0, 2.0], [1.0, 9.0]]
     """
     order = _order_rows(clients, start)
-    clients, start, end = clients[order], start[order], end[order]
+    clients = clients[order]
+    start = start[order]
+    end = end[order]
     # A device is online while more sessions have begun than ended, so it does not matter which end is whose.
     opens = _mark_changes(clients)
     end = _sort_within_runs(opens, end)
@@ -102,10 +106,13 @@ def merge_availability_windows(clients: Ids, start: Vector, end: Vector) -> Rows
 def pair_changes(devices: Ids, times: Vector, is_online: Mask, last_s: float) -> tuple[Rows, Mask]:
     """Return the time from each row to its device's next, and the state in it. Opposite rows at one time cancel."""
     order = _order_rows(devices, times)
-    devices, times, is_online = devices[order], times[order], is_online[order]
+    devices = devices[order]
+    times = times[order]
+    is_online = is_online[order]
     moments = np.flatnonzero(_mark_changes(devices) | _mark_changes(times))
     kept = moments[np.logical_and.reduceat(is_online, moments) == np.logical_or.reduceat(is_online, moments)]
-    devices, times = devices[kept], times[kept]
+    devices = devices[kept]
+    times = times[kept]
     ends = np.roll(np.where(_mark_changes(devices), last_s, times), -1)
     return (devices, times, ends), is_online[kept]
 

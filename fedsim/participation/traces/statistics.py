@@ -37,7 +37,8 @@ class LogSummary:
 
 def summarize_log(trace: AvailabilityTraceProcess, rounds: int) -> LogSummary:
     """Describe the log of a run of so many rounds."""
-    log, sessions = trace.log, trace.sessions
+    log = trace.log
+    sessions = trace.sessions
     edges_s = np.linspace(log.first_s, log.last_s, _NUM_BINS + 1)
     online = np.diff(_sum_device_seconds(log.sessions.cut(log.first_s, log.last_s), edges_s)) / np.diff(edges_s)
     devices = sessions.devices
@@ -126,7 +127,8 @@ def _sum_device_seconds(sessions: Sessions, times: Vector) -> Vector:
 
 
 def _list_used_stretches(trace: AvailabilityTraceProcess, rounds: int) -> list[tuple[float, float]]:
-    run_s, length_s = rounds * trace.round_s, float(trace.lengths_s.max())
+    run_s = rounds * trace.round_s
+    length_s = float(trace.lengths_s.max())
     if not trace.cycle:
         stretches = [(trace.offset_s, trace.offset_s + run_s)]
     elif run_s >= length_s:

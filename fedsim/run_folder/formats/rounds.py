@@ -44,7 +44,8 @@ def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
     >>> format_row(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
     '3,,2.0'
     """
-    cells, counts = [], _find_integer_columns(columns)
+    cells = []
+    counts = _find_integer_columns(columns)
     for name in columns:
         number = float(values[name]) if name in values else None
         if number is None:

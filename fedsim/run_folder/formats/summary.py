@@ -97,7 +97,8 @@ def read_summary(folder: str | Path) -> dict[str, Any]:
         raise _build_damaged_file_error(path, f"cannot be read ({error})") from error
     if not isinstance(content, dict):
         raise _build_damaged_file_error(path, "is not a JSON object")
-    rounds, status = content.get("rounds", 0), content.get("status", "completed")
+    rounds = content.get("rounds", 0)
+    status = content.get("status", "completed")
     if type(rounds) is not int or rounds < 0:  # True is an int, too
         raise _build_damaged_file_error(path, f"has an invalid number of rounds, {rounds!r}")
     if status not in STATUSES:

@@ -89,7 +89,8 @@ def expand_compare_entries(
         return tree, {}
     strategies = get_values_allowed_by_annotation(sections["strategy"].annotation)
     personal = get_values_allowed_by_annotation(sections["personal"].annotation).config_classes or {}
-    items, labels = list(listed.node.items), {}
+    items = list(listed.node.items)
+    labels = {}
     for position, node in enumerate(items):
         if isinstance(node, ScalarNode) and node.value in (*READY_MADE, *personal):
             node = MappingNode({"name": MappingEntry(node.location, node)}, node.location)
@@ -260,7 +261,8 @@ def _parse_compare_entry(
     report: ValidationContext,
 ) -> UnvalidatedCompareEntry | None:
     """Parse an entry of `compare:` that overrides scenario keys. Report errors and return None if it is invalid."""
-    path, valid = ("compare", str(position)), True
+    path = ("compare", str(position))
+    valid = True
     named_after_strategy = options is not None and not STRATEGY_KEYS & {*node.entries}
     strategy_keys = options if options is not None and named_after_strategy else {}
     values = {key: entry for key, entry in node.entries.items() if key != "name" and key not in strategy_keys}

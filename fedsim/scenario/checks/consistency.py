@@ -43,7 +43,8 @@ def check_sections_are_compatible(sections: Mapping[str, Any]) -> ProblemIterato
 
     Every applicable check runs, except those that need a section that is itself invalid.
     """
-    groups, top = sections.get("groups"), sections.get("participation")
+    groups = sections.get("groups")
+    top = sections.get("participation")
     if not groups or top is None:
         yield from _check_sections(sections)
         return
@@ -211,11 +212,13 @@ def check_client_optimizer(client: LocalTrainingConfig) -> ProblemIterator:
 
 @lru_cache(maxsize=64)
 def _find_client_optimizer_errors(client: LocalTrainingConfig) -> tuple[tuple[str, str], ...]:
-    known, defaults = optimizers.get_catalog(), get_config_field_defaults(LocalTrainingConfig)
+    known = optimizers.get_catalog()
+    defaults = get_config_field_defaults(LocalTrainingConfig)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
-    own_options, problems = optimizers.list_optimizer_options(known[client.optimizer]), []
+    own_options = optimizers.list_optimizer_options(known[client.optimizer])
+    problems = []
     for key in dict.fromkeys(name for cls in known.values() for name in optimizers.list_optimizer_options(cls)):
         if key not in own_options and getattr(client, key) != defaults[key]:
             owners = [owner for owner, cls in known.items() if key in optimizers.list_optimizer_options(cls)]

@@ -53,10 +53,8 @@ def check_initial_vector_matches_quadratic(data: Any, model: Any) -> ProblemIter
 
     In that dataset, each client minimizes a quadratic function, whose center must have the same length.
     """
-    wanted, given = (
-        len(data.centers[0]) if data.dataset == "quadratic" else None,
-        len(model.initial_parameter_vectors[0]),
-    )
+    wanted = len(data.centers[0]) if data.dataset == "quadratic" else None
+    given = len(model.initial_parameter_vectors[0])
     if wanted not in (None, given):
         yield (
             ("model", "init"),
@@ -106,7 +104,8 @@ def check_text_has_tokenizer(data: Any, model: Any) -> ProblemIterator:
 @register_check("model.is_convolutional")
 def check_image_size(data: Any, model: Any) -> ProblemIterator:
     """Require large enough images for a convolutional model. Datasets from files are checked when they are loaded."""
-    smallest, side = model.min_image_side, IMAGE_SIZES.get(data.dataset)
+    smallest = model.min_image_side
+    side = IMAGE_SIZES.get(data.dataset)
     if data.dataset in ("synthetic", "quadratic"):
         yield ("model", "name"), f"{model.name} needs images, and {data.dataset} has none; use linear or mlp"
     elif side is not None and side < smallest:
@@ -143,7 +142,8 @@ def check_data_fits_float32(data: Any, model: Any) -> ProblemIterator:
 @register_check("data.normalise")
 def check_normalization_channels(data: Any) -> ProblemIterator:
     """Require one normalization mean per image channel, if the dataset's number of channels is known."""
-    channels, mean = getattr(data, "channels", None), getattr(data.normalise, "mean", None)
+    channels = getattr(data, "channels", None)
+    mean = getattr(data.normalise, "mean", None)
     if channels is not None and mean is not None and len(mean) != channels:
         yield ("data", "normalise", "mean"), f"give one number per channel: expected {channels}, got {len(mean)}"
 

@@ -123,9 +123,13 @@ def _replays_buffers(server: Any, participation: Any, devices: Any) -> bool:
     return _has_fixed_cohorts(participation) or (devices is not None and devices.can_drop_clients)
 
 
-STRATEGY, STRATEGY_NAME = ("strategy",), ("strategy", "name")
-APP, WORK, HOOKS = ("client", "app"), ("client", "work"), ("client", "hooks")
-PERSONAL, LORA = ("personal", "method"), ("model", "lora", "method")
+STRATEGY = ("strategy",)
+STRATEGY_NAME = ("strategy", "name")
+APP = ("client", "app")
+WORK = ("client", "work")
+HOOKS = ("client", "hooks")
+PERSONAL = ("personal", "method")
+LORA = ("model", "lora", "method")
 PRIVATE_LAYER_METHODS = ("fedper", "lg", "fedbn", "fedrep")
 """The personalization methods that keep some layers private and need nothing else."""
 

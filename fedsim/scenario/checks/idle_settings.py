@@ -50,9 +50,11 @@ def walk_scenario(scenario: Scenario) -> Iterator[tuple[Key, Any]]:
 def find_late_rounds(scenario: Scenario) -> ProblemIterator:
     """Yield (key path, warning) for each setting that would first act after the end."""
     for path, config in walk_scenario(scenario):
-        unit, last = "round", scenario.rounds
+        unit = "round"
+        last = scenario.rounds
         if isinstance(config, Step) and config.by == "step":
-            unit, last = "local step", count_most_steps(scenario) or config.every + 1
+            unit = "local step"
+            last = count_most_steps(scenario) or config.every + 1
         for key, first in _list_first_rounds(config).items():
             if first > last:
                 yield (*path, key), f"is never reached: it needs {first:,} {unit}s, but there are {last:,}"
@@ -154,7 +156,8 @@ def list_trace_clocks(scenario: Scenario) -> Iterator[tuple[Key, float]]:
 
 def find_zero_rate(scenario: Scenario, round: int) -> tuple[Key, str] | None:
     """Return the responsible key and a remedy if the clients' or the server's learning rate is 0 in a round."""
-    client, rule = scenario.client, scenario.strategy.rule
+    client = scenario.client
+    rule = scenario.strategy.rule
     lengthen = "lengthen the schedule, or give it a `min` above 0"
     if not client.get_lr(round):
         if not client.lr:
@@ -189,7 +192,8 @@ def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:
             ends = config.compute_client_id_boundaries(size)
             sizes |= {(*path, "groups", str(k)): ends[k + 1] - ends[k] for k in range(len(config.groups))}
         elif isinstance(config, SHARES_OF_CLIENTS) and config.share and config.share < 1:
-            count, subject = round(config.share * size), f"{config.share:g} of {size:,} clients rounds to"
+            count = round(config.share * size)
+            subject = f"{config.share:g} of {size:,} clients rounds to"
             if count == 0:
                 yield (*path, "share"), f"has no effect, because {subject} none; raise it"
             elif count == size and isinstance(config, TWO_LEVELS):
@@ -207,7 +211,8 @@ def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:
 
 
 def _find_held_out_attackers(scenario: Scenario, num_clients: int) -> ProblemIterator:
-    attack, share = scenario.attack, scenario.evaluate.held_out
+    attack = scenario.attack
+    share = scenario.evaluate.held_out
     if attack is None or share is None or not 0 < round(share * num_clients) < num_clients:
         return
     attackers = attack.choose_attackers(num_clients, scenario.seed).mask

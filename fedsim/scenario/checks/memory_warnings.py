@@ -16,7 +16,8 @@ def find_ineffective_memory_options(scenario: Scenario) -> Iterator[tuple[str, s
     """Yield (key, reason) for each option under `memory:` that is set and has no effect."""
     if scenario.compare:  # The options may be meant for another strategy of the comparison.
         return
-    memory, name = scenario.memory, scenario.strategy.name
+    memory = scenario.memory
+    name = scenario.strategy.name
     stores_updates = _stores_updates(scenario)
     hooks = list_client_hooks(scenario)
     stores_vectors = stores_updates or any(hook.stored_vectors for hook in hooks)
@@ -39,7 +40,8 @@ def find_ineffective_memory_options(scenario: Scenario) -> Iterator[tuple[str, s
 
 def explain_outsized_stored_updates(scenario: Scenario) -> str | None:
     """Return a warning if the clients' rate falls more than tenfold, and stored updates keep their size by default."""
-    strategy, client = scenario.strategy, scenario.client
+    strategy = scenario.strategy
+    client = scenario.client
     keeps_size = strategy.stores_updates and scenario.memory.of is None and strategy.memory_of == "update"
     if not keeps_size or client.has_constant_lr or getattr(strategy.rule, "beta", None) == 0:
         return None

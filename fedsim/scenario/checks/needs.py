@@ -91,7 +91,8 @@ def _list_features(sections: Mapping[str, Any]) -> Iterator[_Party]:
 def _list_components(sections: Mapping[str, Any]) -> Iterator[_Party]:
     for section in COMPONENT_SECTIONS:
         for path, config in walk_configs(sections.get(section), (section,)):
-            needs, lacks = collect_needs(config), collect_lacks(config)
+            needs = collect_needs(config)
+            lacks = collect_lacks(config)
             if needs or lacks:
                 tag = next((tag for tag in TAGS if hasattr(config, tag)), None)
                 name = ".".join(path) if tag is None else str(getattr(config, tag))

@@ -34,7 +34,8 @@ def _explain_missed_deadline(
     # With jitter, a client can meet the deadline by chance.
     if devices is None or devices.deadline_s is None or devices.jitter or local_steps is None:
         return None
-    clock, steps = devices.build_clock(world), np.full(world.num_clients, local_steps)
+    clock = devices.build_clock(world)
+    steps = np.full(world.num_clients, local_steps)
     if groups:
         membership = find_members(groups, world)
         clock = apply_group_speeds(clock, groups, membership)

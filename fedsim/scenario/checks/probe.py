@@ -36,7 +36,8 @@ def explain_unsupported_probe(rule: Any, population: Population, params: Paramet
     """
     if rule.has_client_models:
         return f"in {rule.name} clients train from their own models, but the probe needs updates from the global model"
-    correction, empty_cohort = rule.get_correction(), Cohort(1, np.zeros(0, np.int64))
+    correction = rule.get_correction()
+    empty_cohort = Cohort(1, np.zeros(0, np.int64))
     params = np.zeros(0, np.float32) if params is None else params
     requests = [*rule.ask(rule.start(params, population), empty_cohort).values()]
     if correction is not None and not correction.linear:

@@ -65,7 +65,8 @@ def explain_too_few_rows(rule: RobustRule, sizes: Iterable[int]) -> tuple[str, s
         largest = max(largest, size)
     if not largest:
         return None
-    f, key = rule.resolve_f(largest), "keep" if (getattr(rule, "keep", None) or 0) > largest else "f"
+    f = rule.resolve_f(largest)
+    key = "keep" if (getattr(rule, "keep", None) or 0) > largest else "f"
     needed = f"needs at least {rule.count_required_rows(f)} rows for f = {f}"
     if rule.preaggregate:
         needed = f"with its `preaggregate` needs more rows for f = {f}"

@@ -88,7 +88,8 @@ def extract_hyperparameter_search(
     sweep_entry = tree.entries.get("sweep")
     if sweep_entry is None or not isinstance(sweep_entry.node, MappingNode):
         return tree, None
-    known, entries = get_config_keys(SearchOptions), sweep_entry.node.entries
+    known = get_config_keys(SearchOptions)
+    entries = sweep_entry.node.entries
     if "search" not in entries:
         return _reject_options_without_search(tree, sweep_entry, report), None
     option_keys = MappingNode({key: entry for key, entry in entries.items() if key in known}, sweep_entry.node.location)

@@ -106,7 +106,10 @@ def _locate_weights(scenario: Scenario) -> tuple[str, ...]:
 
 def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, reason) for each option that has no effect in this scenario."""
-    probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
+    probe = scenario.probe
+    uplink = scenario.uplink
+    rule = scenario.strategy
+    stop = scenario.stop
     if probe is not None and probe.every > scenario.rounds:
         yield ("probe", "every"), f"the probe never runs, because the run ends after {scenario.rounds} rounds"
     if isinstance(uplink, NoCompression) and uplink.feedback != "none":
@@ -158,7 +161,8 @@ def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, 
 
     An example is a strategy for asynchronous training that is used with a synchronous server.
     """
-    server, rule = scenario.buffered_server, scenario.strategy.rule
+    server = scenario.buffered_server
+    rule = scenario.strategy.rule
     if server is None:
         if rule is not None and rule.asynchronous:
             text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
@@ -197,7 +201,8 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
         for path, text in _find_ineffective_options(variant.scenario):
             if ".".join(path) in variant.overridden_keys or (path, text) in own:
                 yield ("compare", str(variant.position), *path), text
-    rules, taken = scenario.compare or (), {variant.position for variant in variants}
+    rules = scenario.compare or ()
+    taken = {variant.position for variant in variants}
     indices = (index for index in range(len(rules) + len(taken)) if index not in taken)
     for index, rule in zip(indices, rules, strict=False):
         yield from ((("compare", str(index), key), text) for key, text in _find_ineffective_strategy_options(rule))
@@ -281,5 +286,6 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
         section, reason = empty_run
         notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {reason}"))
     for path, text in notices:
-        location, origin = find_yaml_node_or_ancestor(scenario.origin.tree, path).location, scenario.origin
+        location = find_yaml_node_or_ancestor(scenario.origin.tree, path).location
+        origin = scenario.origin
         yield Problem(location.file or origin.file, location.line, location.column, ".".join(path), f"warning: {text}")

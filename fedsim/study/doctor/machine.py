@@ -88,7 +88,8 @@ def confirm_real_gpu() -> str | None:
     if torch.version.cuda is None:
         return None
     tensor = torch.zeros(1, device="cuda")
-    memory_type, version = ctypes.c_uint(), ctypes.c_int()
+    memory_type = ctypes.c_uint()
+    version = ctypes.c_int()
     try:
         driver = ctypes.CDLL(DRIVER_LIBRARY)
     except OSError:

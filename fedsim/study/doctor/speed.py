@@ -11,7 +11,10 @@ from time import perf_counter
 import numpy as np
 import numpy.typing as npt
 
-CLIENTS, STEPS, BATCH_SIZE, CLASSES = 10, 4, 10, 10
+CLIENTS = 10
+STEPS = 4
+BATCH_SIZE = 10
+CLASSES = 10
 SHAPE = (1, 28, 28)
 LR = 0.05
 ROUNDS = 4

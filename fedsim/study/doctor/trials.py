@@ -142,7 +142,8 @@ def judge_trial(first: Result, second: Result, reference: Result, *, may_loop: b
         return Outcome.FAILED, f"the repetition failed: {second}"
     if isinstance(reference, str):
         return Outcome.FAILED, f"the reference failed: {reference}"
-    error, change = first.measure_difference(reference), first.measure_difference(second)
+    error = first.measure_difference(reference)
+    change = first.measure_difference(second)
     kernel = first.training.partition(",")[0]
     repetition = f"a repetition differs by {change:.0e}" if change else "repeats bit for bit"
     text = f"{kernel} kernel; {error:.0e} from the reference; {repetition}"

@@ -48,7 +48,8 @@ def draw_timeline(profile: RunTimeProfile, path: Path) -> None:
     timing = profile.round_with_median_duration
     timeline = build_timeline_bars(timing)
     scale, unit = (1e3, "ms") if timing.wall_s < 1 else (1.0, "s")
-    processes, marks = [*reversed(timeline)], []
+    processes = [*reversed(timeline)]
+    marks = []
     for style, phase in enumerate(PHASES):
         if bars := [(row, *bar[1:]) for row, name in enumerate(processes) for bar in timeline[name] if bar[0] == phase]:
             rows, starts, lengths = np.array(bars).T

@@ -28,7 +28,8 @@ Scores = Mapping[Point, Sequence[float]]
 Move = Mapping[int, float]
 """Factors by the index of the axis."""
 
-COARSE, FINE = 4.0, 2.0
+COARSE = 4.0
+FINE = 2.0
 MAX_RUNGS = 3
 """How many coarse steps stage 2 takes in each direction, unless everything diverges."""
 ALIKE = 0.05
@@ -143,7 +144,8 @@ def _list_rungs(space: Space, scores: Scores) -> Iterator[Point]:
 
 def _list_moves(space: Space) -> Iterator[Move]:
     """Yield the directions in the order of their usual effect on the score, each downward and upward."""
-    rates, options = space.find_axes("rate"), space.find_axes("number", "integer")
+    rates = space.find_axes("rate")
+    options = space.find_axes("number", "integer")
     coarse: list[Move] = [{k: COARSE} for k in rates[:1] or options]
     fine: list[Move] = [{k: FINE} for k in (*options, *rates)]
     if len(rates) == 2:

@@ -88,7 +88,8 @@ def list_edge_axes(space: Space, scores: Scores) -> list[int]:
 
 def _list_tied(space: Space, scores: Scores) -> list[Point]:
     """Return the points that may win, the best first."""
-    ranked, start = rank_points(scores), _find_start(space, scores)
+    ranked = rank_points(scores)
+    start = _find_start(space, scores)
     seeds = len(scores[ranked[0]])
     finalists = _list_finalists(scores, seeds)
     if seeds == 1 or not finalists:
@@ -116,7 +117,8 @@ def _list_line(start: Point, axis: int, scores: Scores) -> list[Point]:
 
 def _is_start_far_off(space: Space, scores: Scores) -> bool:
     """Return whether the first seed favors a rate that differs from the start's by a factor of 8 or more."""
-    start, rates = _find_start(space, scores), space.find_axes("rate")
+    start = _find_start(space, scores)
+    rates = space.find_axes("rate")
     if not rates:
         return False
     axis = rates[0]
@@ -144,7 +146,9 @@ def _walk(space: Space, scores: Scores, scale: Scale) -> Iterator[Point]:
     progress = scale.measure_progress(scores[rank_points(scores)[0]][0])
     for axis in space.find_axes("rate"):
         line = _list_line(start, axis, scores)
-        best, low, high = line[0], min(line), max(line)
+        best = line[0]
+        low = min(line)
+        high = max(line)
         is_lost = progress < (CHANCE if best in (low, high) else WEAK)
         has_exploded = scale.measure_progress(scores[high][0]) < -WEAK
         ends = []
@@ -168,7 +172,8 @@ def _choose_heat(space: Space, scores: Scores, repeats: int, scale: Scale) -> li
     heats_left = max(1, min(3, repeats // 3)) - (seeds - 1)
     if heats_left < 1:
         return []
-    finalists, start = _list_finalists(scores, seeds), _find_start(space, scores)
+    finalists = _list_finalists(scores, seeds)
+    start = _find_start(space, scores)
     if _keeps_gain(start, 0.5, scores, scale):
         finalists.sort(key=lambda point: point != start)
     left = repeats - sum(len(values) - 1 for values in scores.values())

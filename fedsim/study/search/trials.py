@@ -156,10 +156,12 @@ def generate_trials(
     ------
     ScenarioError : Optuna is not installed, or the runs do not report the metric.
     """
-    study, options = _create_optuna_study(), search.options
+    study = _create_optuna_study()
+    options = search.options
     base = override(scenario, [("sweep", None), ("compare", None), ("across", None)])
     own_stop = remove_early_stopping_target(base.stop)
-    axes, scores = _build_search_space(base, search), dict[str, SearchTrialScore]()
+    axes = _build_search_space(base, search)
+    scores = dict[str, SearchTrialScore]()
     for first in range(0, options.trials, options.batch):
         # Optuna needs a 32-bit seed.
         study.sampler = _create_optuna_sampler(options.search, derive_rng_key(scenario.seed, "search", first) % 2**32)
@@ -256,7 +258,8 @@ def _add_pruning_thresholds(
     thresholds = scorer.compute_pruning_thresholds(last)
     if not thresholds or (stop is not None and stop.metric not in (None, scorer.metric)):
         return stop
-    stop, stricter = stop or EarlyStoppingConfig(), max if scorer.higher_is_better else min
+    stop = stop or EarlyStoppingConfig()
+    stricter = max if scorer.higher_is_better else min
     limits = (*(stop.worse_than or ()), *thresholds)
     joined = {at: stricter(value for round, value in limits if round == at) for at, _ in limits}
     return replace(stop, metric=scorer.metric, worse_than=tuple(joined.items()))

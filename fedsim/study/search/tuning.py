@@ -96,7 +96,8 @@ class MethodSearch:
 
     def list_caveats(self) -> Iterator[str]:
         """Yield a sentence for each way in which `tune.trials` misleads the search."""
-        trial, whole = self.build_candidate(self.space.grid[0]).tuning_scenario, self._scenario
+        trial = self.build_candidate(self.space.grid[0]).tuning_scenario
+        whole = self._scenario
         for key in ("client.schedule", "strategy.server_schedule"):
             length = _get_by_dotted_key(trial, f"{key}.rounds")
             if trial.rounds < min(length or 0, whole.rounds):
@@ -373,7 +374,8 @@ def _are_scenario_keys_equal_or_nested(first: str, second: str) -> bool:
 
     An alias of a key counts as the key itself.
     """
-    first, second = f"{replace_key_aliases(first)}.", f"{replace_key_aliases(second)}."
+    first = f"{replace_key_aliases(first)}."
+    second = f"{replace_key_aliases(second)}."
     return first.startswith(second) or second.startswith(first)
 
 

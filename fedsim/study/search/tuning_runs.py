@@ -127,14 +127,16 @@ class TuningProgress:
 
     def _choose_metric(self, label: str) -> str:
         """Return `metric`, or the method's own default if it does not report that."""
-        metric, own = self.metric, self._list_finished(label)
+        metric = self.metric
+        own = self._list_finished(label)
         may_differ = Behaviors.of_release(self.grid.request.release).tunes_by_own_metric
         if not may_differ or not own or any(trial.read_last(metric, 1) for trial in own):
             return metric
         return _choose_default_tuning_metric([trial.outcome for trial in own])
 
     def _read_scale(self, label: str) -> race.Scale:
-        metric, own = self._choose_metric(label), self._list_finished(label)
+        metric = self._choose_metric(label)
+        own = self._list_finished(label)
         # Fine-tuning trains a personal model even in round 0.
         is_trained = metric.startswith("personal_") and any(trial.run.scenario.personal_epochs for trial in own)
         untrained = own[0].read_curve(metric).get(0, nan) if own and not is_trained else nan
@@ -152,7 +154,8 @@ class TuningProgress:
 
     def _has_learned(self, label: str, trials: Sequence[Trial]) -> bool:
         """Return False if the trials are known to score no better than their untrained models."""
-        metric, scale = self._choose_metric(label), self._read_scale(label)
+        metric = self._choose_metric(label)
+        scale = self._read_scale(label)
         if isnan(scale.untrained) or not all(trial.has_finished for trial in trials):
             return True
         sign = 1 if higher_is_better(metric) else -1
@@ -184,7 +187,8 @@ class TuningProgress:
         for label, search in grid.searches.items():
             if label in self.unfinished:
                 continue
-            groups, scores = self._group_trials(label), self._read_scores(label)
+            groups = self._group_trials(label)
+            scores = self._read_scores(label)
             sign = 1 if higher_is_better(metrics[label]) else -1
             results = {}
             for point, trials in groups.items():

@@ -57,7 +57,8 @@ class Bce(ElementwiseLoss):
 
         For an example with K logits z, targets y and the weight `scale`, the gradient is scale * (sigmoid(z) - y) / K.
         """
-        output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
+        output = logits + bias.unsqueeze(1)
+        wanted = y.reshape(logits.shape).to(logits.dtype)
         losses = self.compute_loss_per_element(output, wanted).mean(2).mul_(scale).sum(1)
         # In place, because the losses are already computed.
         return losses, output.sigmoid_().sub_(wanted).div_(logits.shape[2]).mul_(scale.unsqueeze(2))

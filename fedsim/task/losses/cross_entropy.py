@@ -87,7 +87,8 @@ class CrossEntropy(Loss):
         # The class axis moves to the front, because a softmax over the first axis is vectorized and several times as
         # fast.
         front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (classes, clients, batch)
-        logs, labels = self.log_softmax(front), y.unsqueeze(0)
+        logs = self.log_softmax(front)
+        labels = y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()
         softmax = logs.exp_()  # in place, because the losses are already computed
         if softmax.is_cpu:

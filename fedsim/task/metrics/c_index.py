@@ -78,7 +78,8 @@ def _count_in_prefixes(values: Ints, ends: Ints, queries: Ints) -> tuple[int, in
         is_zero = values & (1 << bit) == 0
         zeros = np.concatenate([[0], np.cumsum(is_zero)])
         has_bit = queries & (1 << bit) != 0
-        zeros_at_start, zeros_at_end = zeros[starts], zeros[ends]
+        zeros_at_start = zeros[starts]
+        zeros_at_end = zeros[ends]
         lower += int((zeros_at_end - zeros_at_start) @ has_bit)
         starts = np.where(has_bit, zeros[-1] + starts - zeros_at_start, zeros_at_start)
         ends = np.where(has_bit, zeros[-1] + ends - zeros_at_end, zeros_at_end)

@@ -34,13 +34,15 @@ class R2(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return a batch's size, target mean, sum of squared deviations from that mean, and sum of squared errors."""
-        targets, predictions = y.double().reshape(len(y), -1), output.double().reshape(len(y), -1)
+        targets = y.double().reshape(len(y), -1)
+        predictions = output.double().reshape(len(y), -1)
         mean = targets.mean(0)
         return to_float_arrays(len(y), mean, (targets - mean).square().sum(0), (targets - predictions).square().sum(0))
 
     def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         """Merge the R^2 statistics (count, mean and sums of squares) of two batches, in a numerically stable way."""
-        (n, mean, spread, error), (m, mean2, spread2, error2) = one, other
+        n, mean, spread, error = one
+        m, mean2, spread2, error2 = other
         difference = mean2 - mean
         return (
             np.asarray(n + m),

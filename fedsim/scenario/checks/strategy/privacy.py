@@ -20,7 +20,8 @@ from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.scenario.client_hooks import list_client_hooks
 from fedsim.strategies.fedavg import FedAvg
 
-NOISE_KEY, DELTA_KEY = ("strategy", "server_noise"), ("strategy", "dp_delta")
+NOISE_KEY = ("strategy", "server_noise")
+DELTA_KEY = ("strategy", "dp_delta")
 METHODS_WITH_STATELESS_UPDATES = (Ditto, PFedMe)
 """The personalization methods whose shared update does not depend on the client's earlier rounds."""
 
@@ -110,7 +111,8 @@ def explain_withheld_epsilon(scenario: Any) -> str | None:
 
 def find_secret_sampling(scenario: Any) -> Literal["poisson", "fixed size"] | None:
     """Return the sampling that amplifies central privacy, or None if the cohorts must count as public."""
-    participation, rule = scenario.effective_participation, scenario.strategy
+    participation = scenario.effective_participation
+    rule = scenario.strategy
     changes_cohort = scenario.effective_devices or scenario.faults or scenario.evaluate.held_out is not None
     if changes_cohort or participation.has_modulation_or_selection or scenario.effective_privacy.bands > 1:
         return None
