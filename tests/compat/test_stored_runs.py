@@ -16,6 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedsim
@@ -160,3 +161,9 @@ def test_verify_compares_an_archive_by_its_arrays(is_changed, unpack):
     manifest["files"][file.name] = [sha256(file.read_bytes()).hexdigest(), file.stat().st_size]
     (folder / "manifest.json").write_text(json.dumps(manifest))
     assert any("in the repeated run" in line for line in verify("new").differences) == is_changed
+
+
+def test_a_stored_average_model_predicts_as_its_release_did(unpack):
+    unpack("0.9")
+    predicted = fedsim.open_run("runs/average").predict("data/table.csv")
+    pd.testing.assert_frame_equal(predicted, pd.read_csv("predicted.csv"), check_dtype=False)

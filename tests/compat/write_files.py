@@ -71,6 +71,14 @@ METERS = {"dataset": "table", "path": "data/meters.csv", "client": "meter", "tim
 WINDOWS = METERS | {"window": 4, "features": ["load"], "normalise": "client", "scale_label": True}
 FORECAST = BASE | {"model": {"name": "lstm", "hidden": 4}}
 STRETCHES = {"participation": {"kind": "markov", "probabilities": 0.5, "activation": 0.1}}
+DATED = BASE | {
+    "data": {"dataset": "digits", "clients": 12},  # Each of the log's four devices has copies.
+    "participation": {"kind": "trace", "file": "dated.csv", "round_s": 7200, "assign": "random", "dropouts": True},
+    "devices": {"steps_per_s": 0.01, "up_bytes_per_s": 0.5},
+    "evaluate": {"every": 2, "clients": "all"},
+}
+ESTIMATING = {"name": "fedstale", "probabilities": "estimated"}
+SITES = {"dataset": "table", "path": "data/table.csv", "label": "y", "client": "site"}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -98,7 +106,7 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "carry": BASE | NORMED | {"client": BASE["client"] | {"carry_batches": True}},
         "rolora": BASE | {"model": {"name": "./late.py:Net", "buffers": "average", "lora": ROLORA}},
         "loop": BASE | {"client": BASE["client"] | {"work": "./late.py:Loop"}},
-        "table": BASE | {"data": {"dataset": "table", "path": "data/table.csv", "label": "y", "client": "site"}},
+        "table": BASE | {"data": SITES},
     },
     "0.4": {
         "stack": BASE | MOMENTUM | {"model": {"name": "mlp", "hidden": [128]}},
@@ -151,6 +159,11 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "windows": FORECAST | {"data": WINDOWS},
         "filled-windows": FORECAST | {"data": WINDOWS | {"features": ["load", "heat"], "missing": "impute"}},
         "stretches": PEERS | UNEQUAL | STRETCHES | {"strategy": {"name": "fedvarp"}},
+    },
+    "0.9": {
+        "dated-log": DATED | {"strategy": ESTIMATING, "probe": {"every": 2, "draws": 4}},
+        "dated-gossip": DATED | {"strategy": {"name": "gossip", "topology": {"kind": "ring"}}},
+        "average": BASE | {"data": SITES, "server": {"average_rounds": 3}},
     },
 }
 """Scenarios by the first release that supports them."""
@@ -388,6 +401,18 @@ def write_inputs(release: str) -> None:
         np.savez("data/tokens.npz", x=generator.integers(1, 6, (80, 8)) * is_real, y=labels)
     if is_since(release, "0.8"):
         write_logs(generator)
+    if is_since(release, "0.9"):
+        write_dated_log(generator)
+
+
+def write_dated_log(generator: np.random.Generator) -> None:
+    """Write four weeks in which each device has one session in every six hours."""
+    rows = ["device,start,end\n"]
+    for hour in range(0, 28 * 24, 6):
+        for device in "abcd":
+            start = np.datetime64("2024-03-04T00:00") + 60 * hour + generator.integers(60)
+            rows.append(f"{device},{start},{start + generator.integers(90, 300)}\n")
+    Path("dated.csv").write_text("".join(rows))
 
 
 def write_logs(generator: np.random.Generator) -> None:
@@ -522,5 +547,7 @@ if __name__ == "__main__":
     if is_since(sys.argv[1], "0.8"):
         write_branch()
         write_synced_database()
+    if is_since(sys.argv[1], "0.9"):
+        command("predict", "runs/average", "data/table.csv", "--out", "predicted.csv")
     write_spool()
     Path("machine.json").write_text(json.dumps({"fingerprint": fingerprint()}))
