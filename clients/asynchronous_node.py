@@ -38,8 +38,10 @@ from fedsim.core.client_hooks import NO_INSTRUCTIONS, ClientInstructions
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import AsyncTrainingJobs, ClientTrainingJob
 
-EARLY_UPDATES, EARLY_STATISTICS = "trained ahead", "statistics of trained ahead"
-"""The names of the stores for updates that were computed before their arrival, and for their training statistics."""
+# The names of the stores for updates that were computed before their arrival, and for their training statistics.
+EARLY_UPDATES = "trained ahead"
+EARLY_STATISTICS = "statistics of trained ahead"
+
 EARLY_MODELS = "models trained ahead"
 """The name of the store for models that were trained before their arrival. `evaluate.last_seen` needs them."""
 ROUNDS_PER_REPEAT = 2**32

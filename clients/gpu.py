@@ -162,10 +162,11 @@ def hide_gpus_if_device_is_cpu(device: object) -> Iterator[None]:
     Setting CUDA_VISIBLE_DEVICES would not work: CUDA reads it once, and a later run in this process may need the GPU.
     """
     with ExitStack() as stack:
-        for module in (torch.cuda, torch.accelerator) if str(device) == "cpu" else ():
-            for function, answer in (("is_available", lambda: False), ("device_count", lambda: 0)):
-                stack.callback(setattr, module, function, getattr(module, function))
-                setattr(module, function, answer)
+        if str(device) == "cpu":
+            for module in (torch.cuda, torch.accelerator):
+                for function, answer in (("is_available", lambda: False), ("device_count", lambda: 0)):
+                    stack.callback(setattr, module, function, getattr(module, function))
+                    setattr(module, function, answer)
         yield
 
 

@@ -37,8 +37,9 @@ FaultInjector = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 """
 
 
-METRIC_SUM_PREFIX, METRIC_COUNT_PREFIX = "metric_sum.", "metric_count."
-"""Key prefixes for a metric that custom training reports: for its sum, and for the number of clients that report it."""
+# Key prefixes for a metric that custom training reports: for its sum, and for the number of clients that report it.
+METRIC_SUM_PREFIX = "metric_sum."
+METRIC_COUNT_PREFIX = "metric_count."
 
 
 @dataclass(frozen=True)

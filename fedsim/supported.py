@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import sys
 
-FIRST, BEYOND = (3, 11), (3, 15)
-"""The first supported and the first unsupported Python version. Keep them equal to those in `pyproject.toml`."""
+# The first supported and the first unsupported Python version. Keep them equal to those in `pyproject.toml`.
+FIRST = (3, 11)
+BEYOND = (3, 15)
 
 
 def unsupported_reason() -> str | None:

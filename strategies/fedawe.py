@@ -57,7 +57,9 @@ class FedAWE(RuleWithPerClientModels):
         With `output: mean`, a server optimizer and server weight decay are rejected too.
         """
         yield from super().find_problems()
-        for key in ("server_optimizer", "server_weight_decay") if self.output == "mean" else ():
+        if self.output != "mean":
+            return
+        for key in ("server_optimizer", "server_weight_decay"):
             if getattr(self, key):
                 yield (
                     key,

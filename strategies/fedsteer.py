@@ -34,9 +34,10 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.compat.name_clashes import read_option
-from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core import EnvironmentInfo
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.errors import raise_first_problem
 from fedsim.strategies import inverse_probability
 from fedsim.strategies.inverse_probability import Cutoff, InverseProbabilities, Probabilities
 
@@ -126,10 +127,8 @@ class FedSteer(Rule[FedSteerState]):
         size = len(params)
         listed = isinstance(self.core, tuple)
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
-        for key, message in self.find_problems_in(
-            EnvironmentInfo(0, count)
-        ):  # Some datasets give N only when they are loaded.
-            raise ScenarioError(f"strategy.{key}: {message}")
+        # Some datasets give N only when they are loaded.
+        raise_first_problem("strategy", self.find_problems_in(EnvironmentInfo(0, count)))
         inverse_probabilities = inverse_probability.create_inverse_probabilities(
             self.probabilities, population, read_option(self, "cutoff")
         )

@@ -270,11 +270,12 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Reject the options that break what `tracking` relies on, or that need synchronous rounds."""
-        for key, remedy in list_mean_changes(self) if self.tracking else ():
-            yield (
-                key,
-                f"does not keep the mean of all models, on which `tracking` relies; {remedy}, or turn tracking off",
-            )
+        if self.tracking:
+            for key, remedy in list_mean_changes(self):
+                yield (
+                    key,
+                    f"does not keep the mean of all models, on which `tracking` relies; {remedy}, or turn tracking off",
+                )
         if read_option(self, "balance") == "intervals" and self.asynchronous is not None:
             text = "`intervals` weights the models of one round against each other, which needs synchronous rounds"
             yield "balance", f"{text}; set `balance: none`, or remove `asynchronous`"

@@ -139,14 +139,13 @@ def _add_checks_to_ask_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callabl
             if _sums_further_array(request) and _has_coefficients(self):
                 text = f"ask: {name!r} sums the array {request.of!r}, not the updates; set linear = False on the class"
                 raise _build_plugin_error(plugin_ref, text)
-            for coefficients in (
-                request.coefficients if request.over == "cohort" and not isinstance(request, Dot) else ()
-            ):
-                if np.shape(coefficients) != (len(cohort),):
-                    text = (
-                        f"of shape {np.shape(coefficients)} for {len(cohort)} clients; give one coefficient per client"
-                    )
-                    raise _build_plugin_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
+            if request.over == "cohort" and not isinstance(request, Dot):
+                for coefficients in request.coefficients:
+                    if np.shape(coefficients) != (len(cohort),):
+                        text = f"of shape {np.shape(coefficients)} for {len(cohort)} clients"
+                        raise _build_plugin_error(
+                            plugin_ref, f"ask: {name!r} has coefficients {text}; give one coefficient per client"
+                        )
             if request.reads_stored_updates and not self.stores_updates:
                 text = (
                     "the clients' previous updates; set stores_updates = True on the class so that clients store them"
@@ -177,7 +176,7 @@ def _add_checks_to_step_method(plugin_ref: PluginRef, cls: type[Rule]) -> Callab
         if result[1] is None:
             return result
         # Without a model, only the sums tell d. Dot products have length 1, and further uploads any length.
-        lengths = [length for total in sums.values() for length in np.shape(total)[-1:]]
+        lengths = [np.shape(total)[-1] for total in sums.values() if np.shape(total)]
         length = max(lengths, default=1)
         if _has_coefficients(self):
             # fedsim also calls such a rule with unit vectors, which are shorter than the model.

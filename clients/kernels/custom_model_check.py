@@ -149,10 +149,11 @@ def check_custom_model(
         add_noise_to_weights(list_trainable_parameters(module))
         if loss.has_analytic_gradient and is_plain_mlp(module, x):
             return CustomModelCheckResult("stack")
-        for log_softmax in (False, True) if rules.avoids_vmap else ():
-            is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
-            if is_mlp and is_cross_entropy(loss, module(read()), y, of_log_softmax=log_softmax):
-                return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
+        if rules.avoids_vmap:
+            for log_softmax in (False, True):
+                is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
+                if is_mlp and is_cross_entropy(loss, module(read()), y, of_log_softmax=log_softmax):
+                    return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
         result = _check_vmap_gradients(module, read, y, loss)
         if result.kernel != "vmap" or result.unused_parameters or not rules.avoids_vmap or x.is_cuda:
             return result

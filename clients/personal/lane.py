@@ -124,11 +124,9 @@ class PersonalizedTrainingLane:
         self._copy_updates_of_earlier_phases()
         start = self._device.move_array(start.astype(np.float32, copy=False))
         num_buffers = self._personal_buffers.shape[1]
-        shift = (
-            self._compute_proximal_gradient_constant(start if anchor is None else anchor, proximal_mu)
-            if proximal_mu
-            else None
-        )
+        shift = None
+        if proximal_mu:
+            shift = self._compute_proximal_gradient_constant(start if anchor is None else anchor, proximal_mu)
         result = self._run(
             TrainingPhase(
                 start=self._append_personal_buffers(start),

@@ -17,8 +17,10 @@ from fedsim.privacy.clipping import compute_norms
 
 PERSONAL_STATE = "personal"
 """The name of the store that holds each client's personalization state."""
-PRIVATE_TENSORS, PERSONAL_BUFFERS = "model.private", "model.buffers"
-"""The reserved names of two parts of a state: the private tensors, and the buffers of the personal model."""
+
+# The reserved names of two parts of a state: the private tensors, and the buffers of the personal model.
+PRIVATE_TENSORS = "model.private"
+PERSONAL_BUFFERS = "model.buffers"
 
 
 class PersonalStateLayout:

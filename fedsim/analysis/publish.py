@@ -239,7 +239,9 @@ def render_figure(curves: MetricCurvesFigure, kind: FigureFormat, only: MetricSu
     if kind != "html":
         return figures.render_vector_figure(curves.title, panels, kind, config.width, config.title)
     given = [f"--{name}" for name in ("xlim", "ylim", "ylabel") if getattr(config, name) is not None]
-    if given := given + ["a setting as --x"] * bool(panels[0].x.ticks):
+    if panels[0].x.ticks:
+        given.append("a setting as --x")
+    if given:
         raise ScenarioError(f"--out: an HTML figure does not support {given[0]}; write a .pdf, .svg or .png")
     return page(curves.title, panels).encode()
 

@@ -129,12 +129,11 @@ class Report:
         """
         results = self.results
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
-            only = [
-                (title, choose_digits(value, metric).format(value))
-                for metric, title in self.reported_metrics
-                if (curve := results.read_curve(results.runs.runs[0], metric))
-                for value in [reduce_curve(curve, results.runs.define(metric).over_rounds)]
-            ]
+            only = []
+            for metric, title in self.reported_metrics:
+                if curve := results.read_curve(results.runs.runs[0], metric):
+                    value = reduce_curve(curve, results.runs.define(metric).over_rounds)
+                    only.append((title, choose_digits(value, metric).format(value)))
             return [Table("Results", ("", "last or mean value"), tuple(only)), *build_client_tables(results)]
         metrics = [*dict(self.reported_metrics)]
         shown = ("seeds", "difference", "pairs", "p", "p (Holm)")

@@ -17,8 +17,11 @@ NODE_MOVE_GAIN = 1.3
 """A node with state moves only to a host that then finishes this many times as fast as its present host."""
 MIN_GAIN = 0.02
 """Clients leave their node's host only if that shortens the training by this fraction."""
-WAVE_BYTES, WAVE_PIECES = 64 << 20, 4
-"""For each host, a wave has updates of this total size, or else this many pieces. They wait in memory until it ends."""
+
+# For each host, a wave has updates of this total size, or else this many pieces. They wait in memory until it ends.
+WAVE_BYTES = 64 << 20
+WAVE_PIECES = 4
+
 WAITING_BYTES_PER_S = 5e8
 """About how fast a host sets updates aside, and reads them again from outside the cache."""
 MIN_NODES_AT_ONCE = 4
@@ -143,8 +146,9 @@ def place_longest_first(
         loads = dict.fromkeys(hosts, 0.0)
         exports = dict.fromkeys(hosts, 0.0)
         for train, move, home, host in zip(train_s, move_s, homes, places, strict=True):
-            loads[host] += train / speeds.get(host, 1.0) + move * (host != home)
-            exports[home] += move * (host != home)
+            transfer = 0.0 if host == home else move
+            loads[host] += train / speeds.get(host, 1.0) + transfer
+            exports[home] += transfer
         return max(loads.values()) + max(exports.values())
 
     even_s = sum(train_s) / sum(speeds.get(host, 1.0) for host in hosts)
@@ -165,7 +169,7 @@ def _fill_hosts(
             host = loads.find_first_to_finish(train_s[k])
             if at_home > loads.predict_end(host, train_s[k]) + move_s[k]:
                 places[k] = host
-        loads.add(places[k], train_s[k], move_s[k] * (places[k] != homes[k]))
+        loads.add(places[k], train_s[k], 0.0 if places[k] == homes[k] else move_s[k])
     return places
 
 

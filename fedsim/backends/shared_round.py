@@ -124,7 +124,8 @@ class SharedRound:
             self._train_s[host] += self.host_seconds[host] - before.get(host, 0.0)
             for (piece, _), parcel in zip(taken[host], parcels, strict=True):
                 results[piece.home][piece.number] = parcel
-                self.moved_clients += piece.clients * (parcel is not None)
+                if parcel is not None:
+                    self.moved_clients += piece.clients
         return results
 
     def _finish(self, results: Mapping[int, Mapping[int, Any]], ready: range) -> Iterator[tuple[str, Any]]:

@@ -44,8 +44,10 @@ HEARTBEAT_TIMEOUT_S = 20.0
 """A host that has sent no heartbeat for this long counts as frozen and is killed."""
 HELD_REPLIES_PER_HOST = 2
 """So many replies of any size may wait in shared memory, where the driver adds them all in one pass."""
-SHARED_MEMORY_BYTES_PER_S, NETWORK_BYTES_PER_S = 2e9, 2.5e8
-"""About how fast two hosts exchange an update: on one machine, and on different machines."""
+
+# About how fast two hosts exchange an update: on one machine, and on different machines.
+SHARED_MEMORY_BYTES_PER_S = 2e9
+NETWORK_BYTES_PER_S = 2.5e8
 
 
 class WorkerPoolGrid(NodeGrid):

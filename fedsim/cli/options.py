@@ -12,6 +12,8 @@ from typing import Annotated
 
 import typer
 
+from fedsim.core.wording import pluralize
+
 
 class Device(StrEnum):
     """The choices of the `--device` option, which selects the hardware for training by setting `engine.device`."""
@@ -111,9 +113,10 @@ def choose_database(store: str | None, command: str) -> str:
     from fedsim.system.terminal import escape_control_characters
 
     chosen = choose_results_database((), store)
-    for pattern in () if store else ("fedsim.db", "*/fedsim.db", "*/*/fedsim.db"):
-        for file in sorted(Path().glob(pattern)):
-            if file != Path(chosen) and (count := count_runs(file)):
-                hint = f"another database has {count} run{'s' * (count > 1)}: fedsim {command} --store"
-                typer.echo(escape_control_characters(f"{hint} {shlex.quote(str(file))}"), err=True)
+    if not store:
+        for pattern in ("fedsim.db", "*/fedsim.db", "*/*/fedsim.db"):
+            for file in sorted(Path().glob(pattern)):
+                if file != Path(chosen) and (count := count_runs(file)):
+                    hint = f"another database has {count} {pluralize('run', count)}: fedsim {command} --store"
+                    typer.echo(escape_control_characters(f"{hint} {shlex.quote(str(file))}"), err=True)
     return chosen

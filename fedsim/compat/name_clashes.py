@@ -316,7 +316,11 @@ def find_helpers(cls: type[Any], base: type[Any], new_names: Mapping[str, str]) 
             helpers.add(new)
         elif new in members:
             is_old = "old" in styles and (old not in members or "new" not in styles)
-            release = "old" if is_old else "new" if styles == {"new"} else None
+            release = None
+            if is_old:
+                release = "old"
+            elif styles == {"new"}:
+                release = "new"
             if _is_helper(cls, old, new, members, getattr_static(base, new, None), release):
                 helpers.add(new)
     return {name: members.get(name, MISSING) for name in helpers}

@@ -23,7 +23,9 @@ def combination(self: Any, state: Any, cohort: Any) -> Any:
 
 def _walk_nested_fields(state: Any) -> Iterator[Any]:
     yield state
-    for field in fields(state) if is_dataclass(state) else ():
+    if not is_dataclass(state):
+        return
+    for field in fields(state):
         yield from _walk_nested_fields(getattr(state, field.name))
 
 

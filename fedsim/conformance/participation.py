@@ -15,8 +15,10 @@ ProcessFactory = Callable[[EnvironmentInfo], ParticipationProcess]
 CLIENTS = 24
 ROUNDS = 40
 SEEDS = 400
-MAX_Z_SCORE, MAX_FREQUENCY_ERROR = 5.0, 0.02
-"""The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
+
+# The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process.
+MAX_Z_SCORE = 5.0
+MAX_FREQUENCY_ERROR = 0.02
 
 
 def _build_test_environment_info(seed: int = 3, clients: int = CLIENTS) -> EnvironmentInfo:

@@ -15,8 +15,10 @@ from fedsim.compat.abstract import renamed_abstractmethod
 
 Row = npt.NDArray[Any]
 """A (d,) vector. Runs use float32, but a codec preserves the precision of its input."""
-VALUE_BYTES, INDEX_BYTES = 4, 4
-"""Bytes per transmitted float32 value and per uint32 index."""
+
+# Bytes per transmitted float32 value and per uint32 index.
+VALUE_BYTES = 4
+INDEX_BYTES = 4
 
 
 @dataclass(frozen=True, kw_only=True)

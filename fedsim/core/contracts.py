@@ -228,7 +228,9 @@ class StepResult(tuple[StateT, Vector | None]):
 
 
 NO_DIAGNOSTICS = Diagnostics()
-WEIGHT, CUTOFF = SUMMED_DIAGNOSTICS = ("weight", "cutoff")
+WEIGHT = "weight"
+CUTOFF = "cutoff"
+SUMMED_DIAGNOSTICS = (WEIGHT, CUTOFF)
 """The names of the per-client diagnostics that are summed over a run."""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 
@@ -75,6 +75,13 @@ class ScenarioError(FedsimError):
     def __init__(self, problems: Sequence[Problem] | str) -> None:
         self.problems: tuple[Problem, ...] = () if isinstance(problems, str) else tuple(problems)
         super().__init__(problems if isinstance(problems, str) else "\n".join(map(str, problems)))
+
+
+def raise_first_problem(section: str, problems: Iterable[tuple[str, str]]) -> None:
+    """Raise a ScenarioError for the first (key, message) of a section's problems, if there is any."""
+    if problem := next(iter(problems), None):
+        key, message = problem
+        raise ScenarioError(f"{section}.{key}: {message}")
 
 
 class InputsChangedError(ScenarioError):

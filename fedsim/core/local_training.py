@@ -204,9 +204,12 @@ class LocalTrainingConfig:
                     yield key, "only applies to a Flower app; set client.app, or remove this key"
         elif not isinstance(self.work, BuiltInTraining):
             yield "work", "client.work and client.app both define the local training; remove one of them"
-        for key in (
-            () if self.uses_built_in_training else (*BUILT_IN_STEP_OPTIONS, *(BATCH_OPTIONS if self.app else ()))
-        ):
+        unused_options: list[str] = []
+        if not self.uses_built_in_training:
+            unused_options += BUILT_IN_STEP_OPTIONS
+            if self.app:
+                unused_options += BATCH_OPTIONS
+        for key in unused_options:
             if getattr(self, key) != getattr(LocalTrainingConfig, key):
                 custom = "is not used by client.work, which has its own training step; remove this key"
                 for_app = "does not apply to a Flower app, which has its own options; set them in client.run_config"
@@ -244,7 +247,9 @@ class LocalTrainingConfig:
                 yield f"run_config.{key}", f"the Flower app has no such option; it has {options}"
         rate = find_learning_rate_option({**project.options, **self.run_config})
         lr_key = "train_config.lr" if "lr" in self.train_config else rate and f"run_config.{rate}"
-        for f in fields(self) if lr_key else ():
+        if not lr_key:
+            return
+        for f in fields(self):
             if f.name in ("lr", "lr_decay", "schedule") and getattr(self, f.name) != f.default:
                 yield f.name, f"the Flower app has its own learning rate; set client.{lr_key} instead"
 

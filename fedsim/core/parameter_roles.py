@@ -70,7 +70,9 @@ class ParameterRoles:
 
     def get_role(self, name: str) -> Role:
         """Return whether a named parameter or buffer is `shared`, `private` or `frozen`."""
-        return "frozen" if name in self.frozen_names else "private" if name in self.private_names else "shared"
+        if name in self.frozen_names:
+            return "frozen"
+        return "private" if name in self.private_names else "shared"
 
     def find_tensor_indices_by_role(self, *roles: Role) -> frozenset[int]:
         """Return the indices of the parameter tensors that have any of the given roles, such as `private`."""

@@ -120,8 +120,9 @@ class RowMatrix(ABC):
     def compute_std(self) -> Vector:
         """Return each column's standard deviation (d,), with the divisor n - 1. It is 0 for one row."""
         std = np.zeros(self.shape[1])
-        for columns, block in self.iterate_blocks() if len(self) > 1 else ():
-            std[columns] = block.std(axis=0, ddof=1, dtype=np.float64)
+        if len(self) > 1:
+            for columns, block in self.iterate_blocks():
+                std[columns] = block.std(axis=0, ddof=1, dtype=np.float64)
         return std
 
     def compute_products(self, vector: Vector) -> Vector:

@@ -95,7 +95,9 @@ def flatten_state(state: Any, prefix: str = "") -> Arrays:
         # NumPy lacks bfloat16, which float32 holds exactly.
         is_narrow = state.is_floating_point() and state.element_size() < 4
         return {prefix: (state.float() if is_narrow else state).numpy(force=True)}
-    return {} if state is None else {prefix: np.asarray(str(state) if _exceeds_64_bit_integer(state) else state)}
+    if state is None:
+        return {}
+    return {prefix: np.asarray(str(state) if _exceeds_64_bit_integer(state) else state)}
 
 
 def _is_tensor(value: Any) -> bool:

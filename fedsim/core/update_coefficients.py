@@ -7,7 +7,7 @@ and `step`. The effective client weights and the estimates of bias and variance 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any, TypeVar
 
@@ -143,7 +143,11 @@ def _replace_array_in_nested_value(value: Any, old: Vector, new: Vector) -> Any:
             replaced = _replace_array_in_nested_value(getattr(value, field.name), old, new)
             if replaced is not None:
                 return replace(value, **{field.name: replaced})  # type: ignore[type-var]  # an object, not a class
-    items = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, tuple) else ()
+    items: Iterable[tuple[Any, object]] = ()
+    if isinstance(value, Mapping):
+        items = value.items()
+    elif isinstance(value, tuple):
+        items = enumerate(value)
     for key, item in items:
         replaced = _replace_array_in_nested_value(item, old, new)
         if replaced is not None:

@@ -88,10 +88,11 @@ def _load_table(file: Path) -> npt.NDArray[np.int64]:
 
 def _find_bundled_file() -> Path:
     spec = find_spec("sklearn")
-    for package_folder in (spec.submodule_search_locations or ()) if spec else ():
-        file = Path(package_folder, "datasets", "data", "digits.csv.gz")
-        if file.is_file():
-            return file
+    if spec:
+        for package_folder in spec.submodule_search_locations or ():
+            file = Path(package_folder, "datasets", "data", "digits.csv.gz")
+            if file.is_file():
+                return file
     raise ScenarioError(
         "data.dataset: digits needs the file datasets/data/digits.csv.gz of scikit-learn, which was not found; run "
         "pip install scikit-learn"

@@ -15,6 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPathMarker, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.lazy import attach_lazy_example_reader
 from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
@@ -87,8 +88,7 @@ class Hub(DatasetConfig):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Load the training and test splits, downloading them if needed, and partition the training examples."""
-        for key, message in self.find_problems_in(folder):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", self.find_problems_in(folder))
         from flwr_datasets import FederatedDataset
 
         local = resolve_path(self.path, folder)

@@ -13,6 +13,7 @@ from annotated_types import Ge
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, find_clients_by_id
 from fedsim.data.reading.leaf import list_json_files, read_user_records
@@ -60,8 +61,7 @@ class Leaf(DatasetConfig):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read both subfolders. The seed is not used."""
-        for key, message in self.find_problems_in(folder):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", self.find_problems_in(folder))
         directory = resolve_path(self.path, folder)
         train, width = _read_users(directory / "train")
         test, _ = _read_users(directory / "test", width)

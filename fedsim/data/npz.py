@@ -15,6 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
@@ -119,7 +120,9 @@ class Npz(DatasetConfig):
         yield from check_array_shapes_and_dtypes(headers, str(path), self._client_column, headers)
         if self.layout is not None:
             for name in ("x", "x_test"):
-                for text in check_image_layout(headers[name], name, self.layout) if name in headers else ():
+                if name not in headers:
+                    continue
+                for text in check_image_layout(headers[name], name, self.layout):
                     yield "layout", text
         may_be_tokens = "x" in headers and headers["x"].ndim == 2 and self.normalise is None
         if self.divide_by is None and not may_be_tokens:
@@ -170,8 +173,7 @@ class Npz(DatasetConfig):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the .npz file and partition its examples among the clients."""
-        for key, message in self._check_headers(folder):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", self._check_headers(folder))
         path = resolve_path(self.path, folder)
         column = [] if self._client_column is None else [self._client_column]
         if column and get_behaviors().scores_own_test_examples:

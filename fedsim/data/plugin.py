@@ -19,6 +19,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
 from fedsim.data.lazy import attach_lazy_example_reader
@@ -297,8 +298,7 @@ def _partition_examples(
         raise ScenarioError(f"data.dataset: {source}: {text}; for a global test set, give x_test and y_test")
     split_by = get_builtin_data_option(config, "split_by")
     gap = get_builtin_data_option(config, "gap") or 0
-    for key, text in find_split_problems(split_by, gap, partition):
-        raise ScenarioError(f"data.{key}: {text}")
+    raise_first_problem("data", find_split_problems(split_by, gap, partition))
     test_mask = _pop_client_test_mask(config, source, arrays)
     pooled = partition_arrays(
         arrays,

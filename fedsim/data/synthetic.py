@@ -26,8 +26,10 @@ _MAX_IN_MEMORY_BYTES = 64 << 20
 same."""
 _BLOCK_ROWS = 4096
 """The number of examples generated at a time, chosen to fit in the CPU cache."""
-_TRAINING, _TEST = "synthetic.example", "synthetic.test"
-"""The names of the two random streams of examples."""
+
+# The names of the two random streams of examples.
+_TRAINING = "synthetic.example"
+_TEST = "synthetic.test"
 
 # Features are multiples of 2**-16 and model coefficients of 2**-12. Every logit is then an exact sum in float64 (unless
 # alpha or beta exceeds 100), so a label depends neither on the order of summation nor on the other clients in a block.

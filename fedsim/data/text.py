@@ -15,6 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.token_windows import (
@@ -77,8 +78,7 @@ class Text(DatasetConfig):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the text, divide it among the clients, and split it into fixed-length examples."""
-        for key, message in self.find_problems_in(folder):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", self.find_problems_in(folder))
         path = resolve_path(self.path, folder)
         parts, size = (self._read_token_ids if self.is_token_id_file else self._read_character_tokens)(path)
         if self.clients not in (None, len(parts)):

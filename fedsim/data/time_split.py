@@ -56,7 +56,9 @@ class TimeSplit:
         from_end = np.empty(len(examples), np.int64)
         from_end[np.lexsort((examples, recordings))] = np.repeat(np.cumsum(counts), counts) - np.arange(len(examples))
         is_train = from_end > np.where(sizes > 0, sizes + self.gap, 0)[recordings]
-        for client in np.setdiff1d(owners, owners[is_train]):
+        untrained = np.setdiff1d(owners, owners[is_train])
+        if len(untrained):
+            client = untrained[0]
             raise ScenarioError(
                 f"{key}: all examples of client {client} lie at the end of the recording, which is held out; give a "
                 "smaller fraction, or choose another partition"

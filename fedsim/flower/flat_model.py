@@ -122,7 +122,9 @@ class FlatModel:
 
     def average_integers(self, replies: Sequence[Mapping[str, Values]], weights: Vector) -> None:
         """Set the integer arrays to their rounded mean. An entry on which the clients agree is exact at any size."""
-        for name in replies[0] if weights.sum() else ():
+        if not weights.sum():
+            return
+        for name in replies[0]:
             rows = np.stack([reply[name] for reply in replies])
             # An even origin keeps the rounding of halves. Unsigned differences cannot overflow.
             origin = rows.min(axis=0).astype(np.uint64) & ~np.uint64(1)

@@ -407,12 +407,13 @@ class DeployedStrategy(Strategy):
                 "the arrays are named by position, so buffers such as batch norm's statistics count as parameters, "
                 "and a variance can become negative; pass buffers=[their positions], or buffers=[] if there are none"
             )
-        for client, update in updates.items() if self._checks_examples else ():
-            reported = update.metrics[NUM_EXAMPLES_KEY]
-            listed = self.population.num_examples[client]
-            if reported != listed and self._is_first_warning(client):
-                advice = "correct the list" if self._roster.owners[client] else f"correct the list, or {USE_MOD}"
-                self._warn(f"client {client} reports {reported} examples, but num_examples has {listed}; {advice}")
+        if self._checks_examples:
+            for client, update in updates.items():
+                reported = update.metrics[NUM_EXAMPLES_KEY]
+                listed = self.population.num_examples[client]
+                if reported != listed and self._is_first_warning(client):
+                    advice = "correct the list" if self._roster.owners[client] else f"correct the list, or {USE_MOD}"
+                    self._warn(f"client {client} reports {reported} examples, but num_examples has {listed}; {advice}")
         if self._samples_by_default and len(updates) < len(self._exchange.sampled) and self._is_first_warning("twice"):
             self._warn(
                 "`probabilities` also samples the clients, and a sampled client is absent, so participation is thinned "

@@ -91,24 +91,25 @@ def read_declaration(name: str, summaries: Iterable[Any]) -> Metric:
         if all(summaries) and summaries and not any(map(get_section, summaries)):
             metric = Metric(name, "1", "a custom metric of the run", signed=True, shown_in=RESULT)
             is_built_in = False
-    for summary in () if is_built_in else summaries:
-        better = _get(_get(summary, "better"), metric.name)
-        if better in ("higher", "lower") and better != metric.better:
-            metric = replace(metric, better=better)
-        declared = _get(_get(summary, DECLARATIONS_KEY), metric.name)
-        if (
-            isinstance(_get(declared, "shown_in"), list)
-            and declared.get("model") in (None, *get_args(EvaluatedModel))
-            and declared.get("over_rounds") in get_args(Reduction)
-        ):
-            return replace(
-                metric,
-                title=str(declared.get("title", "")),
-                meaning=str(declared.get("meaning", "")),
-                shown_in=tuple(declared["shown_in"]),
-                model=declared.get("model"),
-                over_rounds=declared["over_rounds"],
-            )
+    if not is_built_in:
+        for summary in summaries:
+            better = _get(_get(summary, "better"), metric.name)
+            if better in ("higher", "lower") and better != metric.better:
+                metric = replace(metric, better=better)
+            declared = _get(_get(summary, DECLARATIONS_KEY), metric.name)
+            if (
+                isinstance(_get(declared, "shown_in"), list)
+                and declared.get("model") in (None, *get_args(EvaluatedModel))
+                and declared.get("over_rounds") in get_args(Reduction)
+            ):
+                return replace(
+                    metric,
+                    title=str(declared.get("title", "")),
+                    meaning=str(declared.get("meaning", "")),
+                    shown_in=tuple(declared["shown_in"]),
+                    model=declared.get("model"),
+                    over_rounds=declared["over_rounds"],
+                )
     return metric
 
 

@@ -96,7 +96,8 @@ class AdaptiveLrScheduler:
         if self._rates is None or self._previous is None or self._server_update is None:
             # As in the authors' code, the first step changes nothing, and the server's update takes its place.
             self._server_update = torch.as_tensor(self._settings.server_update, dtype=torch.float64, device=step.device)
-            self._rates, self._previous = step.new_ones(len(step)), self._server_update.expand_as(step)
+            self._rates = step.new_ones(len(step))
+            self._previous = self._server_update.expand_as(step)
             return
         growth = (
             1.0

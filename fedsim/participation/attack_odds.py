@@ -20,8 +20,10 @@ from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.uniform import Uniform
 
-MAX_SEEDS, MAX_DRAWS = 200, 2 * 10**7
-"""An estimate uses this many seeds, or fewer if they would draw more than so many clients and rounds."""
+# An estimate uses this many seeds, or fewer if they would draw more than so many clients and rounds.
+MAX_SEEDS = 200
+MAX_DRAWS = 2 * 10**7
+
 NEGLIGIBLE = 1e-18
 Event = Callable[[Ids, Ids], Any]
 """Marks cohorts, given their numbers of attackers and their sizes."""
@@ -71,7 +73,11 @@ def compute_distribution(
 def _get_uniform_size(config: Participation, num_clients: int) -> int | None:
     if config.modulate is not None:
         return None
-    size = config.size if isinstance(config, Uniform) else num_clients if config.kind == "full" else None
+    size = None
+    if isinstance(config, Uniform):
+        size = config.size
+    elif config.kind == "full":
+        size = num_clients
     if size is None or config.select is None:
         return size
     return min(size, config.select.size) if getattr(config.select, "how", None) == "uniform" else None

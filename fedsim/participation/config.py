@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedsim.core import ClientHooks, EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.core.rng import derive_rng_key
 from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.distributions import (
@@ -66,8 +67,7 @@ class Participation(ABC):
         >>> len(Uniform(size=3).process(EnvironmentInfo(seed=0, num_clients=10)).cohort(1))
         3
         """
-        for key, message in self.validate_modulation_and_sampling(world):
-            raise ScenarioError(f"participation.{key}: {message}")
+        raise_first_problem("participation", self.validate_modulation_and_sampling(world))
         base = self.build_unmodified_process(world)
         if isinstance(self.modulate, Modulation):
             base = self.modulate.wrap_participation_process(

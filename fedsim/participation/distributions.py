@@ -200,7 +200,9 @@ def check_probabilities(probabilities: Probabilities) -> Iterator[tuple[str, str
         yield from ((f"probabilities.{key}", message) for key, message in probabilities.find_problems())
         return
     values = np.atleast_1d(np.asarray(probabilities, dtype=np.float64))
-    for index in np.flatnonzero(~((values > 0) & (values <= 1)))[:1]:
+    invalid = np.flatnonzero(~((values > 0) & (values <= 1)))
+    if len(invalid):
+        index = invalid[0]
         subject = f"entry {index} is" if values.size > 1 else "got"
         yield (
             "probabilities",

@@ -14,9 +14,10 @@ import numpy as np
 from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 
-MAX_PERIOD, MAX_CLIENT_ROUNDS = 100_000, 200_000_000
-"""The limits on rounds, and on rounds times clients, for averaging participation probabilities over a period. They keep
-the computation under about 20 seconds."""
+# The limits on rounds, and on rounds times clients, for averaging participation probabilities over a period. They keep
+# the computation under about 20 seconds.
+MAX_PERIOD = 100_000
+MAX_CLIENT_ROUNDS = 200_000_000
 
 
 def get_participation_period(process: ParticipationProcess) -> int | None:

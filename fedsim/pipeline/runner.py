@@ -257,8 +257,9 @@ class ClientHookRunner:
             names = (*self.hooks.strategy_vectors, *entry.state) if entry.is_strategy else entry.state_names
             first = (entry.state_names or names)[:1]
             seen = self.store.has_stored(first[0], clients) if first else np.zeros(len(clients), bool)
-            for name in entry.state_names[1:] if entry.state else ():
-                seen |= self.store.has_stored(name, clients)
+            if entry.state:
+                for name in entry.state_names[1:]:
+                    seen |= self.store.has_stored(name, clients)
             lane.inputs.append(ClientHookInputs(stored=_LazyArrays(names, read), has_stored=seen, **common))
         return lane
 
@@ -389,7 +390,8 @@ class ClientHookRunner:
         """Release the lanes' arrays, because this object can outlive its task."""
         self._entries = []
         self._calls = []
-        self._started, self._current = {}, _Lane(self.task.clients)
+        self._started = {}
+        self._current = _Lane(self.task.clients)
 
     def read_stored(self, name: str, clients: Ids) -> tuple[Ids, Rows]:
         """Return the positions of the lane's clients that have a stored vector, and these vectors as flat rows."""

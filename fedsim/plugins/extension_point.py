@@ -237,7 +237,11 @@ def build_invalid_plugin_error(
 ) -> InvalidPluginError:
     """Return the error for a plugin of the wrong kind or with a wrong signature. `why` says what is wrong."""
     target = plugin_ref.target
-    kind = "class" if isinstance(target, type) else "function" if inspect.isroutine(target) else "object"
+    kind = "object"
+    if isinstance(target, type):
+        kind = "class"
+    elif inspect.isroutine(target):
+        kind = "function"
     subject = f"{plugin_ref.location}: the {kind} {plugin_ref.name or plugin_ref.text}"
     return InvalidPluginError(f"{subject} {why}" if why else f"must be {extension_point.description}; {subject} is not")
 

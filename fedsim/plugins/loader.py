@@ -313,7 +313,10 @@ class ModuleFolder:
             # A relative name starts with a dot. A pattern such as `net_*` has no complete first part.
             local_name = self.resolve_top_level_import(top_name) if top_name and "*" not in top_name else top_name
             used = "" if local_name is None else f"{local_name}{dot}{rest}".lstrip(".")
-            modules += self._list_modules_with_prefix(used[:-1]) if used.endswith("*") else [used] if used else []
+            if used.endswith("*"):
+                modules += self._list_modules_with_prefix(used[:-1])
+            elif used:
+                modules.append(used)
         return modules
 
     def _list_modules_with_prefix(self, start: str) -> list[str]:

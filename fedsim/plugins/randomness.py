@@ -61,7 +61,9 @@ def restoring_global_generators() -> Iterator[None]:
     The block holds a lock, because the generators belong to the process and another thread may be evaluating.
     """
     with _generator_lock:
-        python, legacy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")  # noqa: NPY002
+        python = random.getstate()
+        legacy = np.random.get_state()  # noqa: NPY002
+        torch = sys.modules.get("torch")
         generator = getattr(torch, "default_generator", None)
         state = None if generator is None else generator.get_state()
         try:

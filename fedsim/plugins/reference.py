@@ -41,8 +41,11 @@ from fedsim.plugins.typo_suggestions import did_you_mean
 
 OBJECT_PREFIX = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""
-HASHED_PREFIX, SAMPLED_PREFIX = f"{OBJECT_PREFIX}:arrays-", f"{OBJECT_PREFIX}:lazy-"
-"""The prefixes of references to in-memory datasets. A hash of all examples, or of a sample, follows the prefix."""
+
+# The prefixes of references to in-memory datasets. A hash of all examples, or of a sample, follows the prefix.
+HASHED_PREFIX = f"{OBJECT_PREFIX}:arrays-"
+SAMPLED_PREFIX = f"{OBJECT_PREFIX}:lazy-"
+
 Hashing = Literal["all", "sample", "none"]
 """How many examples of a dataset object are read to compute its hash."""
 
@@ -293,13 +296,14 @@ def _load_plugin_from_module(reference: str, folder: str) -> PluginRef:
             f"{reference!r} is not a plugin reference; write ./file.py:Name or package.module:Name"
         )
     top = dotted.partition(".")[0]
-    for search_folder in (folder, os.getcwd()) if top not in sys.modules and not is_module_importable(top) else ():
-        if ModuleFolder(search_folder).has_module(top):
-            local = get_module_folder(search_folder)
-            module = _import_or_raise_plugin_error(partial(import_from_folder, local, dotted), reference)
-            return _build_ref_to_user_file(
-                reference, _get_plugin_from_module(module, name, dotted, dotted), local, dotted, name
-            )
+    if top not in sys.modules and not is_module_importable(top):
+        for search_folder in (folder, os.getcwd()):
+            if ModuleFolder(search_folder).has_module(top):
+                local = get_module_folder(search_folder)
+                module = _import_or_raise_plugin_error(partial(import_from_folder, local, dotted), reference)
+                return _build_ref_to_user_file(
+                    reference, _get_plugin_from_module(module, name, dotted, dotted), local, dotted, name
+                )
     module = _import_or_raise_plugin_error(partial(importlib.import_module, dotted), reference)
     home = _find_import_root(module)
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)

@@ -30,8 +30,9 @@ from fedsim.core.client_hooks import Rows, Shape
 from fedsim.privacy.clipping import clip_update_norms, compute_norms
 from fedsim.privacy.config import Privacy
 
-CLIP, WITHIN_CLIP = "privacy_clip", "privacy_within_clip"
-"""The names under which C travels to the clients, and e_i to the server."""
+# The names under which C travels to the clients, and e_i to the server.
+CLIP = "privacy_clip"
+WITHIN_CLIP = "privacy_within_clip"
 
 
 @dataclass(frozen=True, kw_only=True)

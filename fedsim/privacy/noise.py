@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from fedsim.core import rng
 from fedsim.core.aggregation_requests import Sums, Vector
 
-MIN_NOISE, MAX_NOISE = 0.1, 1e6
-"""The noise multipliers that the accountant supports."""
+# The noise multipliers that the accountant supports.
+MIN_NOISE = 0.1
+MAX_NOISE = 1e6
 
 
 def draw_server_noise(seed: int, round: int, size: int) -> Vector:

@@ -62,7 +62,8 @@ def write_run_metadata(
     kernel_rules = KERNEL_RULES
     with suppress(*METADATA_ERRORS):
         began = RunMetadata.read(folder)
-        first_format, kernel_rules = began.first_format, began.kernel_rules
+        first_format = began.first_format
+        kernel_rules = began.kernel_rules
     metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,

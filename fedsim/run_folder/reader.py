@@ -208,7 +208,8 @@ def _fill_gaps(record: RunRecord, older: RunRecord, gaps: set[int], folder: Path
     """Take rounds from rounds.csv, and from the database what that file has no place for."""
     rows = read_cells(folder)
     if lacking := gaps - older.values.keys() - record.values.keys():
-        record.missing += ["round 0"] * (0 not in older.values and 0 not in record.values)
+        if 0 not in older.values and 0 not in record.values:
+            record.missing.append("round 0")
         record.missing.append(f"the clients' vectors, the notices and the dotted metrics of {len(lacking)} rounds")
     for round in sorted({0, *gaps}):
         cells = rows.get(str(round), {})

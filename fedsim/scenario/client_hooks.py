@@ -39,8 +39,9 @@ def check_created_hooks(scenario: Scenario, hooks: Iterable[ClientHooks]) -> Non
     has_own_rule = scenario.personal is not None and scenario.personal.has_own_rule
     for hook in filter(is_users, hooks):
         name = type(hook).__name__
-        for method in () if has_server(scenario.strategy) else ("mask_parameters", "declare_uploads"):
-            if overrides(hook, method) and isinstance(hook, BorrowedHooks):
-                raise ScenarioError(f"strategy.name: {name}.{method} needs a server; remove it, or use a Rule")
+        if not has_server(scenario.strategy):
+            for method in ("mask_parameters", "declare_uploads"):
+                if overrides(hook, method) and isinstance(hook, BorrowedHooks):
+                    raise ScenarioError(f"strategy.name: {name}.{method} needs a server; remove it, or use a Rule")
         if has_own_rule and privacy and privacy.delta and (reason := explain_invalid_method(hook, privacy.kind)):
             raise ScenarioError(f"personal.method: {name} {reason}; remove `privacy.delta`, or change the class")

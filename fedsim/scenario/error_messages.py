@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import annotated_types as at
 
+from fedsim.core.wording import pluralize
 from fedsim.plugins.typo_suggestions import did_you_mean as did_you_mean
 
 _MAX_TEXT = 60
@@ -128,4 +129,4 @@ def _describe_length_limits(constraints: Sequence[Any], unit: str) -> str:
     shortest, longest = get_annotation_length_limits(constraints)
     if longest:
         return f" of {shortest} to {longest} {unit}s"
-    return f" of at least {shortest} {unit}{'s' if shortest > 1 else ''}" if shortest else ""
+    return f" of at least {shortest} {pluralize(unit, shortest)}" if shortest else ""

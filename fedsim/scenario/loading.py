@@ -551,7 +551,9 @@ def _sort_errors_by_location(problems: Sequence[Problem], file: str) -> list[Pro
     """
 
     def rank(problem: Problem) -> int:
-        return 2 if problem.column == 0 else 0 if problem.file == file else 1
+        if problem.column == 0:
+            return 2
+        return 0 if problem.file == file else 1
 
     ordered = sorted(dict.fromkeys(problems), key=lambda p: (rank(p), p.file if rank(p) == 1 else "", p.line, p.column))
     return [

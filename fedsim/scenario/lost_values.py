@@ -274,7 +274,9 @@ def _find_axes_replaced_by_groups(
     if origin.search is not None and command in (None, "sweep"):
         grids[("sweep",)] = {key: [yaml_node_to_python_value(node)] for key, node in origin.search.values_to_validate}
     grouped = [run for run in runs if run.groups]
-    for section, grid in grids.items() if grouped else ():
+    if not grouped:
+        return
+    for section, grid in grids.items():
         for key, values in grid.items():
             location = find_yaml_node_or_ancestor(origin.tree, (*section, key)).location
             nodes = (python_value_to_yaml_node(value, location) for value in values)

@@ -60,7 +60,9 @@ class Claim:
     @property
     def comparison_kind(self) -> ComparisonKind:
         """How a paper's claim compares a metric with its baseline: "above", "below" or "within" (close to it)."""
-        return "above" if self.above is not None else "below" if self.below is not None else "within"
+        if self.above is not None:
+            return "above"
+        return "below" if self.below is not None else "within"
 
     @property
     def comparison_baseline(self) -> str | float:
@@ -124,4 +126,6 @@ def describe_metric_and_round(metric: str, at: RoundSelector) -> str:
     >>> [describe_metric_and_round("test_loss", at) for at in (None, 10, "best")]
     ['test_loss', 'test_loss in round 10', 'best test_loss']
     """
-    return metric if at is None else f"best {metric}" if at == "best" else f"{metric} in round {at}"
+    if at is None:
+        return metric
+    return f"best {metric}" if at == "best" else f"{metric} in round {at}"

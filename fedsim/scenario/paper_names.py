@@ -131,9 +131,10 @@ def _describe_part(owner: Any, config: Any, key: str, settings: Mapping[str, str
         section = getattr(config, field.name, None)
         if is_dataclass(section) and not _get_declared_name(type(section)):
             is_default_kind = all(settings.get(f"{path}.{tag}") == defaults.get(f"{path}.{tag}") for tag in TAG_KEYS)
-            for option in () if is_default_kind else fields(section):
-                if option.name not in TAG_KEYS:
-                    defaults |= _flatten_default(option, f"{path}.{option.name}")
+            if not is_default_kind:
+                for option in fields(section):
+                    if option.name not in TAG_KEYS:
+                        defaults |= _flatten_default(option, f"{path}.{option.name}")
         # An option that is a section of its own is represented by its kind, and by what differs from its default.
         for inner in dict.fromkeys([path, *(f"{path}.{tag}" for tag in TAG_KEYS), *defaults]):
             value = settings.get(inner)

@@ -128,7 +128,9 @@ def validate_yaml_node(
         and isinstance(node, ScalarNode)
         and isinstance(expanded := expand_shorthand_to_mapping(node, allowed), MappingNode)
     ):
-        node, key_location, report.expanded_shorthand = expanded, node.location, True
+        key_location = node.location
+        node = expanded
+        report.expanded_shorthand = True
     if isinstance(node, MappingNode) and allowed.config_classes is not None:
         cls = _choose_config_class(node, allowed, path, key_location, report)
         # Assume the likely choice, to report the other problems in the same pass.

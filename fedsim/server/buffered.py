@@ -131,7 +131,9 @@ class BufferedStrategy(RuleStrategy):
         numbers: dict[str, list[Any]] = {}
         for job in jobs:
             version = self._versions[job.version]
-            for name, values in () if version.order is None else version.order.per_client.items():
+            if version.order is None:
+                continue
+            for name, values in version.order.per_client.items():
                 numbers.setdefault(name, []).append(values[version.jobs == job.number][0])
         return (
             ClientInstructions(per_client={name: np.array(values) for name, values in numbers.items()})

@@ -29,8 +29,9 @@ from fedsim.models.lora.methods.base import ClientFactors, CombiningMethod
 from fedsim.models.lora.methods.fedex import compute_aggregation_error_rank, factorize_aggregation_error
 from fedsim.server.steps import AggregationStep, ServerRound
 
-UPDATES_REQUEST, STORED_UPDATES_REQUEST = "model.lora.updates", "model.lora.memories"
-"""The names under which the server requests, for LoRA, each participant's update and each client's stored update."""
+# The names under which the server requests, for LoRA, each participant's update and each client's stored update.
+UPDATES_REQUEST = "model.lora.updates"
+STORED_UPDATES_REQUEST = "model.lora.memories"
 
 
 @dataclass(frozen=True)

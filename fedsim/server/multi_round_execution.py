@@ -21,8 +21,11 @@ from fedsim.clients.node import Node
 from fedsim.core import Reply
 from fedsim.server.strategy import RuleStrategy
 
-FIRST_BLOCK_ROUNDS, MAX_BLOCK_ROUNDS, MAX_BLOCK_BYTES = 16, 1024, 8 << 20
-"""Limits on the rounds that a worker runs per message: their initial number, their maximum, and their total bytes."""
+# Limits on the rounds that a worker runs per message: their initial number, their maximum, and their total bytes.
+FIRST_BLOCK_ROUNDS = 16
+MAX_BLOCK_ROUNDS = 1024
+MAX_BLOCK_BYTES = 8 << 20
+
 TARGET_BLOCK_S = 0.5
 """The seconds that a worker should spend on the rounds of one message. Ctrl-C waits this long; results are the same."""
 

@@ -169,7 +169,8 @@ class AccessMiddleware:
                 response = _build_error_response(408, "the login request timed out")
             await response(scope, receive, send_with_headers)
             return
-        received_bytes, counter = 0, JsonTokenCounter()
+        received_bytes = 0
+        counter = JsonTokenCounter()
 
         async def receive_with_limits() -> Message:
             nonlocal received_bytes, refusal

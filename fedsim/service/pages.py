@@ -37,7 +37,9 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
         chart = dashboard_run.chart_quantity(runs, key, quantities[key], method.style, drawing)
         charts.append(render_chart(chart, drawing.points) | {"metrics": quantities[key]})
     has_estimate = any(map(is_estimate, shown.values()))
-    recorded = {"round", *runs.metrics, *["bytes"] * runs.has_metric("bytes_up")}
+    recorded = {"round", *runs.metrics}
+    if runs.has_metric("bytes_up"):
+        recorded.add("bytes")
     return {
         "title": runs.runs[0].title,
         "method": method.name,

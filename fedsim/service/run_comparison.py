@@ -80,7 +80,9 @@ def build_comparison_data(
         bands.append(about | mean | {"title": method.name, "style": method.style})
     averaged = results.describe_averaging(metric)
     percent = is_shown_in_percent(run_set, metric)
-    paired = results.compare(metric, "mean" if averaged else "final") if results.groups else Paired({}, "")
+    paired = Paired({}, "")
+    if results.groups:
+        paired = results.compare(metric, "mean" if averaged else "final")
     table = []
     texts = []
     for label, value in paired.intervals.items():

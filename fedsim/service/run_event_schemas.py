@@ -172,7 +172,9 @@ class RunEndedEvent(_BaseEventSchema):
 
 
 def _list_nested_json_values(value: Any) -> list[Any]:
-    return list(value.values()) if isinstance(value, dict) else value if isinstance(value, list) else []
+    if isinstance(value, dict):
+        return list(value.values())
+    return value if isinstance(value, list) else []
 
 
 AnyEvent = Annotated[

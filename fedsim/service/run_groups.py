@@ -217,7 +217,9 @@ class RunList:
         keys = [key for key in self._view.by if key != "run"]
         if not keys:
             keys = [key for key in (*shown, *self._sample.find_separating_keys(shown)) if key != "run_name"]
-            keys = keys[: 1 + MAX_SETTING_COLUMNS] + ["seed"] * bool(self._view.by)
+            keys = keys[: 1 + MAX_SETTING_COLUMNS]
+            if self._view.by:
+                keys.append("seed")
             keys += ["study"] * (len({*self._studies.values()}) > 1)
         # A metric on the progress line, such as epsilon, is too important to leave out.
         headlines = select_metrics(table_metrics, "progress", self._metric_sources.define)
@@ -273,7 +275,9 @@ class RunList:
     def _table_metrics(self) -> list[str]:
         sources = self._metric_sources
         names = select_metrics(sources.metrics, "table", sources.define)
-        for newest in [run for run in sources.runs if run.row.round][:1]:  # Older runs may be of another task.
+        # Older runs may be of another task.
+        newest = next((run for run in sources.runs if run.row.round), None)
+        if newest is not None:
             recorded = queries.list_metric_names(self._store, newest.row.run)
             names.sort(key=lambda name: newest.choose_metric(name) not in recorded)
         return names
@@ -294,7 +298,8 @@ class RunList:
             name = self._name_row(runs)
             rows[f"{name} #{number}" if name in rows else name] = sorted(runs, key=lambda run: run.seed)
         notes = ["selected rows"] if picked else [f"first {len(rows)} rows"] * (len(rows) < len(self._rows))
-        notes += [f"{MAX_COMPARED_RUNS} runs each"] * any(len(runs) > MAX_COMPARED_RUNS for runs in rows.values())
+        if any(len(runs) > MAX_COMPARED_RUNS for runs in rows.values()):
+            notes.append(f"{MAX_COMPARED_RUNS} runs each")
         rows = {name: runs[:MAX_COMPARED_RUNS] for name, runs in rows.items()}
         titles = {run: f"{name}, seed {run.seed}" for name, runs in rows.items() for run in runs}
         drawn = RunSet.from_runs(self._store, titles)
@@ -306,7 +311,8 @@ class RunList:
         for metric in shown:
             curves = {name: drawing.average(drawn, self._list_averaged(runs), metric) for name, runs in rows.items()}
             charts.append(drawing.chart(drawn, metric, curves, styles, *notes))
-        for run in sorted(titles, key=lambda run: run.row.run != clients)[:1]:
+        if titles:
+            run = min(titles, key=lambda run: run.row.run != clients)
             shown.append(run.row.run)
             charts += chart_participation(self._store, {"": run.row}) or [HeatMap("", np.zeros((0, 0)), [], [])]
         content = {"shown": shown, "styles": by_run, "runs": [(run.row.run, title) for run, title in titles.items()]}
@@ -327,13 +333,15 @@ class RunList:
             cells: Sequence[Any]
             if metric != column:
                 declaration = self._define(metric)
-                titles.append(get_display_name(metric, declaration) + ", mean over rounds" * is_estimate(declaration))
+                title = get_display_name(metric, declaration)
+                titles.append(f"{title}, mean over rounds" if is_estimate(declaration) else title)
                 cells = self._summarize(page, metric)
             else:
                 is_unique = [*map(shorten_key, columns)].count(shorten_key(column)) == 1 and not column.endswith(
                     (".name", ".kind")
                 )
-                titles.append("method" if column == METHOD else shorten_key(column) if is_unique else column)
+                title = shorten_key(column) if is_unique else column
+                titles.append("method" if column == METHOD else title)
                 cells = [sorted({self._get_value(run, column) for run in runs}, key=sort_naturally) for runs in page]
             for row, cell in zip(rows, cells, strict=True):
                 row["cells"].append(cell)

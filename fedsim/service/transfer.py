@@ -143,7 +143,9 @@ def _check_plan(text: str) -> None:
     try:
         for entry in parse_plan(text.encode(), Path(PLAN_FILE)).values():
             _PLAN_ENTRY.validate_json(json.dumps(asdict(entry)), strict=True)
-            for trial in entry.preparation.trials if entry.preparation else ():
+            if not entry.preparation:
+                continue
+            for trial in entry.preparation.trials:
                 _Trial.model_validate(trial, strict=True)
     except (*PLAN_ERRORS, FedsimError) as error:
         raise HTTPException(400, f"the plan is damaged, or of a newer fedsim ({type(error).__name__})") from error

@@ -64,9 +64,10 @@ def update_blocks(connection: Connection, written: Collection[tuple[str, str, in
     query = select(runs.run, runs.round).where(runs.run.in_({run for run, _, _ in written}), runs.round >= BLOCK - 1)
     passed = {run: (round + 1) // BLOCK for run, round in connection.execute(query)}
     touched: dict[tuple[str, int], set[str]] = {}
-    for run, metric, round in written if passed else ():
-        if round // BLOCK < passed.get(run, 0):
-            touched.setdefault((run, round // BLOCK), set()).add(metric)
+    if passed:
+        for run, metric, round in written:
+            if round // BLOCK < passed.get(run, 0):
+                touched.setdefault((run, round // BLOCK), set()).add(metric)
     for (run, block), metrics in touched.items():
         place = {"run": run, "block": block, "first": block * BLOCK, "end": (block + 1) * BLOCK}
         for names in schema.split_parameters([*metrics]):

@@ -23,11 +23,10 @@ from fedsim.store.sqlalchemy_engines import check_database_setup
 
 log = logging.getLogger(__name__)
 
-BATCH_S_PER_RUN, MAX_BATCH_S = 0.5, 5.0
-"""Events are batched for this many seconds per further run of the process, and for at most this long.
-
-A transaction costs as much as several rounds of a small run.
-"""
+# Events are batched for this many seconds per further run of the process, and for at most this long. A transaction
+# costs as much as several rounds of a small run.
+BATCH_S_PER_RUN = 0.5
+MAX_BATCH_S = 5.0
 
 
 class DatabaseSink(SpoolingSink):

@@ -60,11 +60,9 @@ def _create_sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     mount = find_mount(folder)
     lockable = supports_cross_machine_locks(folder)
     # WAL keeps its index in shared memory, so all of its users must be on one machine.
-    mode = (
-        (_read_requested_journal_mode() or ("delete" if mount.is_network_filesystem else None))
-        if lockable
-        else "delete"
-    )
+    mode = _read_requested_journal_mode() if lockable else "delete"
+    if not mode:
+        mode = "delete" if mount.is_network_filesystem else None
     read_only_folder = not writes and not os.access(folder, os.W_OK)
 
     parameters = {}

@@ -25,8 +25,11 @@ log = logging.getLogger(__name__)
 
 PERMANENT_ERROR_STATUSES = (400, 413, 422)
 """HTTP statuses that a retry cannot change: the content is invalid or too large."""
-BATCH_BYTES, BATCH_EVENTS = 900_000, 1_000
-"""The limits of one request, within nginx's default of 1 MB. A single larger event is sent alone."""
+
+# The limits of one request, within nginx's default of 1 MB. A single larger event is sent alone.
+BATCH_BYTES = 900_000
+BATCH_EVENTS = 1_000
+
 _DESCRIPTION = ("name", "strategy", "seed", "rounds", "scenario", "folder")
 
 

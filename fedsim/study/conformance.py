@@ -417,7 +417,9 @@ def _run_conformance_checks(checks: Sequence[Check], subject: Any) -> Iterator[C
             verdict = _build_failed_check_result(name, _summarize_error(error), failures)
         except Exception as error:
             verdict = _build_failed_check_result(name, format_error(error), failures)
-        outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
+        outcome = "does not apply"
+        if verdict.applies:
+            outcome = "holds" if verdict.holds else "fails"
         yield ConformanceCheckOutcome(name, text, outcome, verdict.observed)
 
 

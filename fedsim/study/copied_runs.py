@@ -87,7 +87,9 @@ def _find_candidates(
     hashes = {index: scenario_hash(plan[index].scenario, plan[index].inputs) for index in targets}
     addresses = [*targets.values(), os.path.abspath(Path("runs", DATABASE_FILE)), os.path.abspath(DATABASE_FILE)]
     addresses += _find_tuning_databases([jobs[index] for index in targets if plan[index].trial is not None])
-    for address in dict.fromkeys(addresses) if targets else ():
+    if not targets:
+        return
+    for address in dict.fromkeys(addresses):
         with suppress(FedsimError, SQLAlchemyError), open_database_for_reading(address) as source:
             folders = find_folders_by_scenario_hash(source)
             for index, hash in hashes.items():

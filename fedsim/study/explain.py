@@ -43,7 +43,9 @@ def explain(
 ) -> Explanation:
     """Train on all schedules, and write the table and the figure. `fedsim.explain` describes the arguments."""
     _check(scenario, seeds, metric, last)
-    schedules = [SHUFFLED_ROUNDS, SHUFFLED_CLIENTS, *[FULL] * full]
+    schedules = [SHUFFLED_ROUNDS, SHUFFLED_CLIENTS]
+    if full:
+        schedules.append(FULL)
     with open_comparison(scenario, "explain", seeds, out, tune or read_tuning_request(scenario)) as (study, folder):
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
@@ -88,7 +90,9 @@ def _run_shuffles(
         if entry.outcome.exit_code:
             continue
         run = ActualRun.read(replace(scenarios[entry.label], seed=entry.seed), entry.outcome)
-        for schedule in schedules if run.has_absences else ():
+        if not run.has_absences:
+            continue
+        for schedule in schedules:
             label = f"{schedule}-{entry.label}-seed{entry.seed}"
             plan[schedule, index] = PlannedRun.from_scenario(label, run.shuffle(schedule, folder))
 

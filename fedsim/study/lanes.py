@@ -83,9 +83,9 @@ class RunBatchingPlan:
         sizes = [len(group) for group in self.groups]
         where = f", on {self.num_processes} processes" if self.num_processes > 1 else ""
         if max(sizes, default=1) == 1:
-            return count_noun(runs, "run") + (
-                ", one after the other" * (runs > 1) if self.num_processes == 1 else where
-            )
+            if self.num_processes == 1 and runs > 1:
+                where = ", one after the other"
+            return count_noun(runs, "run") + where
         if len(sizes) == 1:
             return f"{runs} runs in one batch"
         counted = sorted(Counter(sizes).items(), reverse=True)

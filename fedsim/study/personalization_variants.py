@@ -17,8 +17,9 @@ from fedsim.study.strategy_lists import (
     parse_strategies,
 )
 
-LOCAL, FINETUNE = "local", "finetune"
-"""The baselines: local training only, and FedAvg with fine-tuning before each evaluation."""
+# The baselines: local training only, and FedAvg with fine-tuning before each evaluation.
+LOCAL = "local"
+FINETUNE = "finetune"
 
 
 class PersonalizationVariant(CommandLineScenarioVariant):

@@ -260,7 +260,8 @@ def reproduce(
     warn_of_lost_values(plain, "compare")
     scenario = add_methods(plain, add, report)
     added = [*get_compared_methods_by_label(scenario)][len(get_compared_methods_by_label(plain)) :]
-    folder = Path("runs", "cards", f"{path.stem}-quick" if quick else path.stem) if out is None else resolve_path(out)
+    default_name = f"{path.stem}-quick" if quick else path.stem
+    folder = Path("runs", "cards", default_name) if out is None else resolve_path(out)
     file = None if record is None else resolve_path(record)
     shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
     release = find_earlier_release(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
@@ -298,7 +299,8 @@ def reproduce(
         if all(outcome.curves is None for outcome in outcomes):
             write_results(scenario, folder, comparisons)
         hours = 0.0 if all(outcome.was_reused for outcome in outcomes) else (monotonic() - began) / 3600
-        hours += earlier_hours * any(outcome.was_reused for outcome in outcomes)
+        if any(outcome.was_reused for outcome in outcomes):
+            hours += earlier_hours
         # Only the records know of parts that were interrupted, or that ran in another folder.
         hours = max(hours, sum(run.seconds for run in journal.used.values()) / 3600 / cores)
         changed = [*map(_format_scenario_override, overrides)]

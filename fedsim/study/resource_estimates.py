@@ -37,8 +37,10 @@ from fedsim.system.process_resources import count_usable_cores, read_free_ram, r
 
 SAMPLED_ROUNDS = 1_000
 """The maximum number of rounds of the participation schedule to sample."""
-BYTES_PER_METRIC_VALUE, METRIC_VALUES_PER_ROUND = 60, 27
-"""The approximate bytes per metric value in the database, and the number of values per round."""
+
+# The approximate bytes per metric value in the database, and the number of values per round.
+BYTES_PER_METRIC_VALUE = 60
+METRIC_VALUES_PER_ROUND = 27
 
 
 @dataclass(frozen=True)

@@ -294,7 +294,8 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     inputs = planned.inputs
     with suppress(*METADATA_ERRORS):
         stored = StoredRun(folder, RunMetadata.read(folder))
-        frozen, inputs = stored.metadata.frozen, stored.adapt_inputs(inputs)
+        inputs = stored.adapt_inputs(inputs)
+        frozen = stored.metadata.frozen
     if frozen is not None:
         _check_frozen_weights_unchanged(folder, frozen, planned)
     try:

@@ -73,7 +73,8 @@ def parse_strategies(text: str) -> list[tuple[str, dict[str, str]]]:
             continue
         name, *options = _split_outside_brackets(item, ":")
         if options and "=" not in options[0] and "=" not in name and name not in get_catalog():  # ./file.py:Name
-            name, *options = f"{name}:{options[0]}", *options[1:]
+            name = f"{name}:{options[0]}"
+            options = options[1:]
         if "=" in name and parsed and not options:
             options = [name]
             name = parsed[-1][0]
@@ -230,11 +231,12 @@ def parse_scenario_variant(text: str) -> CommandLineScenarioVariant:
     """
     name, colon, rest = text.partition(":")
     variant = CommandLineScenarioVariant(name=name.strip())
-    for option in _split_outside_brackets(rest, ",") if colon else []:
-        key, equals, value = option.partition("=")
-        if not equals or not key.strip() or not value.strip():
-            raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., got {option!r}")
-        variant[key.strip()] = parse_yaml_text(value)
+    if colon:
+        for option in _split_outside_brackets(rest, ","):
+            key, equals, value = option.partition("=")
+            if not equals or not key.strip() or not value.strip():
+                raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., got {option!r}")
+            variant[key.strip()] = parse_yaml_text(value)
     if not variant["name"] or len(variant) == 1:
         raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., for instance 'x10:client.lr=0.05'")
     known = get_config_keys(Scenario)

@@ -276,12 +276,13 @@ def _diff_checkpoints(
     old_nodes = [int(match[1]) for name in before.manifest.files if (match := re.fullmatch(r"node-(\d+)\.npz", name))]
     if old_nodes:
         yield from _diff_old_gossip_nodes(before, now, old_nodes)
-    for name in () if old_nodes else sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
-        old_file = before.manifest.files.get(name)
-        new_file = now.manifest.files.get(name)
-        if old_file != new_file and not _has_same_arrays(before, now, name):
-            stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
-            yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
+    if not old_nodes:
+        for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
+            old_file = before.manifest.files.get(name)
+            new_file = now.manifest.files.get(name)
+            if old_file != new_file and not _has_same_arrays(before, now, name):
+                stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
+                yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
     try:
         stored = before.read_arrays()
         computed = now.read_arrays()

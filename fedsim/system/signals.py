@@ -82,7 +82,8 @@ class StopSignals:
             self._received = None
             self._is_deferred = False
             handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _is_sighup_ignored()]
-            self._hook, sys.unraisablehook = sys.unraisablehook, self._defer_signal_from_finalizer
+            self._hook = sys.unraisablehook
+            sys.unraisablehook = self._defer_signal_from_finalizer
             self._previous_handlers = {number: signal.signal(number, self._handle_signal) for number in handled}
         try:
             yield
@@ -94,7 +95,8 @@ class StopSignals:
             if outermost:
                 for number, handler in self._previous_handlers.items():
                     signal.signal(number, handler)
-                self._previous_handlers, sys.unraisablehook = {}, self._hook
+                self._previous_handlers = {}
+                sys.unraisablehook = self._hook
 
     def reinstall_handlers(self) -> None:
         """Install fedsim's signal handlers again after a library, such as Ray, has replaced them."""

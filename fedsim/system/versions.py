@@ -27,7 +27,8 @@ def read_commit() -> str:
         if not (root / ".git").exists():
             return (root / COMMIT_FILE).read_text()
         edits = git("diff", "--name-only", "HEAD", "--", "fedsim", "clients", "strategies", "scenarios", ":!*.jsonl")
-        return git("rev-parse", "HEAD") + "+edits" * bool(edits)
+        commit = git("rev-parse", "HEAD")
+        return f"{commit}+edits" if edits else commit
     return ""
 
 

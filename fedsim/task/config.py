@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
+from fedsim.core.errors import raise_first_problem
 from fedsim.task import losses, metrics, plugin
 from fedsim.task.default_loss import adapt_loss, choose_default_loss
 from fedsim.task.loss import Loss
@@ -115,8 +116,7 @@ class LearningTask:
             for name in (loss.default_metric_names or choose_default_loss(targets).default_metric_names)
         )
         task = replace(self, loss=loss, metrics=defaults if self.metrics is None else self.metrics)
-        for key, message in task._find_metrics_unsuited_to_loss():
-            raise ScenarioError(f"task.{key}: {message}")
+        raise_first_problem("task", task._find_metrics_unsuited_to_loss())
         return task
 
     if TYPE_CHECKING:  # Names of release 0.2.

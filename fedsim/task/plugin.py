@@ -137,7 +137,10 @@ def build_metric_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) 
     target = plugin_ref.target
     metric_class = target if isinstance(target, type) else type(target)
     higher = getattr(target, "higher_is_better", None)
-    better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
+    direction = None
+    if higher is not None:
+        direction = "higher" if higher else "lower"
+    better = getattr(target, "better", direction)
     if better not in (None, "higher", "lower"):
         raise build_invalid_plugin_error(
             extension_point, plugin_ref, f"has the attribute better = {better!r}; it must be 'higher' or 'lower'"

@@ -57,7 +57,9 @@ def _check_staleness_weights(plugin_ref: PluginRef, staleness: Ids, returned: An
         weights: Vector = np.asarray(returned, np.float64).reshape(staleness.shape)
     except (TypeError, ValueError):
         raise PluginError(f"{where}: must return one number for each staleness, got {returned!r:.80}") from None
-    for index in np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))[:1]:
+    invalid = np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))
+    if len(invalid):
+        index = invalid[0]
         text = f"a weight must be finite and not negative, got {weights[index]} for staleness {staleness[index]}"
         raise PluginError(f"{where}: {text}")
     return weights

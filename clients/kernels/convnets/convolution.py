@@ -46,8 +46,11 @@ EVALUATION_PASS_SIZE = 64
 _EVALUATION_PASS_ENTRIES = 1 << 21
 """A small chain takes up to four times as many images, as long as its largest tensor has at most this many entries."""
 _SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
-_MEAN, _IGNORED = 1, -100
-"""The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators."""
+
+# The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators.
+_MEAN = 1
+_IGNORED = -100
+
 _ONE = torch.ones(())
 _NO_BIAS = torch.zeros((1, 1))
 _TRIAL_SEED = 1
@@ -186,7 +189,12 @@ class ConvolutionSpeedups:
 
     def describe(self) -> str:
         """Return a log text that names the enabled convolution speedups, such as channels-last, if there are any."""
-        return " and ".join(["channels last"] * self.channels_last + ["Winograd convolutions"] * self.winograd)
+        techniques = []
+        if self.channels_last:
+            techniques.append("channels last")
+        if self.winograd:
+            techniques.append("Winograd convolutions")
+        return " and ".join(techniques)
 
     def convert_memory_format(self, x: Tensor) -> Tensor:
         """Convert a batch of images to the channels-last memory format, if that speedup is enabled."""

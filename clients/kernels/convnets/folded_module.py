@@ -32,7 +32,8 @@ class FoldedModule(fx.Interpreter):
         self._shortcuts: dict[fx.Node, Callable[[Tensor], Tensor]] = {}
         for norm in self.norms.values():
             self._shortcuts[norm] = lambda x: x
-            for user in norm.users if len(norm.users) == 1 else ():
+            if len(norm.users) == 1:
+                (user,) = norm.users
                 if user.args[:1] == (norm,) and (activation := _IN_PLACE.get(self._get_kind(user))):
                     self._shortcuts[user] = activation
 

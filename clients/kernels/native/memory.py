@@ -72,8 +72,10 @@ class Memory:
             layer.y = _describe(node.output, blocks[node.output])
             for name, value in zip(("x", "other"), node.inputs, strict=False):
                 setattr(layer, name, _describe(value, blocks[value]))
-            for tensor in (layer.x, layer.y) if node.reads_one_row else ():
-                tensor.height, tensor.width = 1, tensor.height
+            if node.reads_one_row:
+                for tensor in (layer.x, layer.y):
+                    tensor.width = tensor.height
+                    tensor.height = 1
             if node.kind == Kind.NORM:
                 layer.saved = self._allocate(2 * self.capacity * node.output.pixel_stride).ctypes.data
             elif for_training and (node.kind == Kind.MAX_POOL or layer.has_pool):
@@ -136,7 +138,10 @@ def _list_saved_values(node: Node) -> list[Value]:
     reads_inputs = node.kind in (*CONVOLUTIONS, *RECURRENT, Kind.EMBEDDING, Kind.DENSE, Kind.NORM, Kind.SCALE_CHANNELS)
     reads_relu = "has_relu" in node.options and node.kind != Kind.NORM
     reads_output = reads_relu or node.kind in (Kind.TANH, Kind.SIGMOID, Kind.SOFTMAX, Kind.LOG_SOFTMAX)
-    return node.inputs * reads_inputs + [node.output] * reads_output
+    saved = list(node.inputs) if reads_inputs else []
+    if reads_output:
+        saved.append(node.output)
+    return saved
 
 
 def describe_parameters(program: Program) -> tuple[ctypes.Array[structs.Parameter], int]:

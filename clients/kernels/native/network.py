@@ -323,7 +323,9 @@ class Network:
     def _check_size(self, size: int) -> None:
         if size < 1:
             raise ValueError("the batch is empty")
-        for node in self.program.batch_norms if size == 1 else ():
+        if size != 1:
+            return
+        for node in self.program.batch_norms:
             if node.output.pixels == 1 and node.options["smallest_batch"] <= 1:
                 raise ValueError("batch normalization needs more than 1 value per channel when training")
 

@@ -228,10 +228,12 @@ class ModuleModel:
         else:
             gradients = list(compute_gradients(loss, self.weights))
         self.unused = {k for k, gradient in enumerate(gradients) if gradient is None}
-        parts = [
-            torch.zeros_like(weight) if gradient is None else gradient.to_dense() if gradient.is_sparse else gradient
-            for weight, gradient in zip(self.weights, gradients, strict=True)
-        ]
+        parts = []
+        for weight, gradient in zip(self.weights, gradients, strict=True):
+            if gradient is None:
+                parts.append(torch.zeros_like(weight))
+            else:
+                parts.append(gradient.to_dense() if gradient.is_sparse else gradient)
         return parts, extra
 
     def load(self, weights: Sequence[Tensor]) -> None:
@@ -246,7 +248,9 @@ class ModuleModel:
 
     def unload(self) -> None:
         """Give the parameters their own memory again."""
-        for weight, own in zip(self.weights, self._own_memory, strict=True) if self._moves_weights else ():
+        if not self._moves_weights:
+            return
+        for weight, own in zip(self.weights, self._own_memory, strict=True):
             weight.data = own
 
     @contextmanager
@@ -254,8 +258,9 @@ class ModuleModel:
         device = self.weights[0].device
         generators = random_generators.restoring_generators(device) if self.is_custom else nullcontext()
         with self._holding(params, self._copy_buffers()), generators:
-            for weight in self.weights if self._swaps_weights else ():
-                weight.requires_grad_()
+            if self._swaps_weights:
+                for weight in self.weights:
+                    weight.requires_grad_()
             if self.is_custom:
                 random_generators.seed_global_generators(self.key, device)
             yield self

@@ -145,7 +145,8 @@ def _makes_zero_state(call: Call, args: Any) -> bool:
 
 def _read_direction(layer: nn.RNNBase, depth: int, is_reversed: bool) -> ops.Recurrent:
     def read(name: str) -> Any:
-        return getattr(layer, f"{name}_l{depth}{'_reverse' * is_reversed}", None)
+        suffix = "_reverse" if is_reversed else ""
+        return getattr(layer, f"{name}_l{depth}{suffix}", None)
 
     return ops.Recurrent(
         cell="lstm" if isinstance(layer, nn.LSTM) else "gru",

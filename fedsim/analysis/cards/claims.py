@@ -15,6 +15,7 @@ from fedsim.analysis.results.paired_statistics import (
     log_rank_test,
     paired_difference,
 )
+from fedsim.core.wording import pluralize
 from fedsim.scenario.paper_claim import Claim as Claim
 
 Verdict = Literal["holds", "fails", "undecided"]
@@ -95,8 +96,10 @@ def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, s
         holds = high < -claim.by
         fails = low >= -claim.by
     excluded = seeds - difference.count
-    note = f"{excluded} seed{'s' * (excluded > 1)} without a value excluded" if excluded else ""
-    return PaperClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", difference, note)
+    note = f"{excluded} {pluralize('seed', excluded)} without a value excluded" if excluded else ""
+    if holds:
+        return PaperClaimResult(claim, "holds", difference, note)
+    return PaperClaimResult(claim, "fails" if fails else "undecided", difference, note)
 
 
 def check_rounds_to_target_claim(
@@ -118,7 +121,7 @@ def check_rounds_to_target_claim(
     # There is no mean difference, but the test uses all seeds.
     no_difference = replace(paired_difference([], []), count=len(rounds))
     missed = sum(run.censored for run in (*rounds, *other_rounds))
-    missed_note = f"{missed} run{'s' * (missed > 1)} never reached the target"
+    missed_note = f"{missed} {pluralize('run', missed)} never reached the target"
     if claim.by or claim.times != 1 or claim.comparison_kind == "within":
         return PaperClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
     # This is a permutation test, so it needs at least four seeds to reach p < 0.05.
@@ -155,5 +158,5 @@ def check_claim_against_round_count(
     if not missed:
         return result
     needs_more = earliest.low > (-claim.by if claim.comparison_kind == "below" else claim.by)
-    note = f"{missed} run{'s' * (missed > 1)} never reached the target; the difference is a lower bound"
+    note = f"{missed} {pluralize('run', missed)} never reached the target; the difference is a lower bound"
     return replace(result, verdict=result.verdict if needs_more else "undecided", note=note)

@@ -238,6 +238,12 @@ def _build_update_error_table_row(phase_map: PhaseMap, cell: PhaseDiagramCell, l
     errors = cell.errors[label]
     error = cell.compute_mean_update_error(label)
     margin = cell.error_ratios_to_best_strategy.get(label)
+    if margin is not None:
+        times_least = margin.mean
+    elif label in cell.strategies_by_update_error:
+        times_least = 1.0
+    else:
+        times_least = np.nan
     return {
         phase_map.x.key: cell.x,
         phase_map.y.key: cell.y,
@@ -245,11 +251,7 @@ def _build_update_error_table_row(phase_map: PhaseMap, cell: PhaseDiagramCell, l
         "bias2": compute_t_confidence_interval(errors.bias2).mean,
         "variance": compute_t_confidence_interval(errors.variance).mean,
         **error.as_columns("error"),
-        "times_least": margin.mean
-        if margin is not None
-        else 1.0
-        if label in cell.strategies_by_update_error
-        else np.nan,
+        "times_least": times_least,
         "times_least_low": margin.low if margin is not None else np.nan,
         "least": label in cell.strategies_by_update_error[:1],
         "winner": cell.winner or "undecided",

@@ -213,7 +213,7 @@ def _draw_diagram(axes: Axes, panel: Diagram) -> None:
     has_labels = len(x) <= MAX_LABELED_CLIENTS
     dots = axes.scatter(x, y, 90 if has_labels else 30, scores, cmap=ramp, edgecolors="0.4", lw=0.5, plotnonfinite=True)
     dots.set_clim(min(worst, best), max(worst, best))
-    for client in range(len(x) * has_labels):
+    for client in range(len(x) if has_labels else 0):
         axes.annotate(str(client), (x[client], y[client]), (0, 6), textcoords="offset points", ha="center", fontsize=7)
     axes.set_aspect("equal", adjustable="datalim")
     axes.set_axis_off()

@@ -60,7 +60,10 @@ def render_chart(chart: Picture | Bars, points: int) -> dict[str, Any]:
         case Diagram():
             low, high = sorted(chart.scale.limits or (0, 0))
             content = {"kind": "graph", "lines": chart.lines, "nodes": chart.nodes}
-            content |= {"percent": "accuracy" in str(chart.scale.label), "limits": (low * (low < high), high or 1)}
+            content |= {
+                "percent": "accuracy" in str(chart.scale.label),
+                "limits": (low if low < high else 0.0, high or 1),
+            }
         case _:
             raise TypeError(f"the dashboard draws no {type(chart).__name__}")
     return {"title": chart.title, "caption": "; ".join(chart.notes)} | content

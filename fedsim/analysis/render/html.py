@@ -53,14 +53,14 @@ class HtmlReportSection:
 
 def render_html(table: TableContent, *, has_caption: bool = True) -> str:
     """Return a table and its notes, for a report or a notebook."""
-    kinds = [' class="words"' * (k > 0 and not table.is_numeric(k)) for k in range(len(table.header))]
+    kinds = [' class="words"' if k > 0 and not table.is_numeric(k) else "" for k in range(len(table.header))]
     head = "".join(f'<th scope="col"{kinds[k]}>{escape(cell)}</th>' for k, cell in enumerate(table.flat_header))
     body = ""
     for row in table.rows:
         name, *cells = (escape(cell) if isinstance(cell, str) else cell.join(escape, "<b>{}</b>") for cell in row)
         data = "".join(f"<td{kinds[k]}>{cell}</td>" for k, cell in enumerate(cells, start=1))
         body += f'<tr><th scope="row">{name}</th>{data}</tr>'
-    caption = f"<caption>{escape(table.title)}</caption>" * has_caption
+    caption = f"<caption>{escape(table.title)}</caption>" if has_caption else ""
     html = _scroll(f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>", table.title)
     return escape_control_characters(html + "".join(f"<p>{escape(note)}</p>" for note in table.notes))
 

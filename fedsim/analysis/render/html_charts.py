@@ -43,7 +43,9 @@ class ChartAxis:
         low, high = (float(finite.min()), float(finite.max())) if len(finite) else (0.0, 1.0)
         if log:
             return cls(low / 1.15, high * 1.15, True, integer_ticks)
-        padding = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
+        padding = 0.5
+        if margin:
+            padding = margin * (high - low) or 0.5 * abs(high) or padding
         return cls(low - padding, high + padding, False, integer_ticks)
 
     def place(self, values: Any) -> Vector:

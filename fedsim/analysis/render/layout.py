@@ -32,12 +32,18 @@ from fedsim.analysis.views.chart import (
 from fedsim.metrics.registry import get_display_name
 from fedsim.system.terminal import escape_control_characters
 
-COLUMN_WIDTH, TEXT_WIDTH, PANEL_HEIGHT = 3.3, 6.75, 2.1
-"""In inches: the column width and text width of a two-column paper, and the height of a panel."""
+# In inches: the column width and text width of a two-column paper, and the height of a panel.
+COLUMN_WIDTH = 3.3
+TEXT_WIDTH = 6.75
+PANEL_HEIGHT = 2.1
+
 SETTING_HEIGHT = 1.45
 """The height of a panel that stands beside those of other settings, in inches."""
-CHARACTER_WIDTH, SMALL_CHARACTER_WIDTH = 0.062, 0.046
-"""The width of a character in a title and in the caption, in inches."""
+
+# The width of a character in a title and in the caption, in inches.
+CHARACTER_WIDTH = 0.062
+SMALL_CHARACTER_WIDTH = 0.046
+
 LEGEND_POINTS = 6.5
 LABEL_WRAP_LENGTH = 28
 """Axis labels are wrapped at this many characters."""
@@ -83,8 +89,11 @@ _FILE_STYLE: dict[Any, Any] = {
     "svg.hashsalt": "fedsim",
 }
 _LEGEND_GAPS: dict[str, Any] = {"handletextpad": 0.3, "columnspacing": 0.7, "labelspacing": 0.2, "borderaxespad": 0}
-SCREEN_WIDTH, SCREEN_HEIGHT, DPI = 5.4, 3.55, 130
-"""The inches of a panel on a screen, and the resolution of PNG files."""
+
+# The inches of a panel on a screen, and the resolution of PNG files.
+SCREEN_WIDTH = 5.4
+SCREEN_HEIGHT = 3.55
+DPI = 130
 
 
 class NotebookFigure(Figure):
@@ -115,7 +124,7 @@ def save_figure(figure: Figure, kind: str, title: str = "", style: dict[Any, Any
 
 def draw_screen_figure(title: str, panels: Sequence[Picture], columns: int = 0, width: float = 0) -> Figure:
     """Return a grid of charts with their titles. By default, their number decides the columns and the inches."""
-    columns = columns or (1 if len(panels) == 1 else 2 if len(panels) in (2, 4) else 3)
+    columns = columns or {1: 1, 2: 2, 4: 2}.get(len(panels), 3)
     with rc_context(STYLE):
         return _draw_grid(panels, title, columns, width or SCREEN_WIDTH * columns, SCREEN_HEIGHT, zoom=1.45)
 
@@ -132,10 +141,12 @@ def draw_paper_figure(panels: Sequence[Chart], width: str | None = None, heading
         most = 4 if wide else 2
         columns = next((count for count in range(most, most // 2, -1) if num_settings % count == 0), most)
         columns = min(columns, len(panels))
+    elif not wide:
+        columns = 1
     else:
         # Five rows would not fit a page.
         is_tall = len(panels) > 8
-        columns = min(len(panels), 3 if is_tall or (len(panels) % 3 == 0 and width) else 2) if wide else 1
+        columns = min(len(panels), 3 if is_tall or (len(panels) % 3 == 0 and width) else 2)
     inches = TEXT_WIDTH if wide else COLUMN_WIDTH
     with rc_context(PAPER_STYLE):
         figure = _draw_grid(panels, heading, columns, inches, SETTING_HEIGHT if num_settings > 1 else PANEL_HEIGHT)
@@ -155,7 +166,7 @@ def _draw_grid(
     heading = fill(escape_control_characters(heading or ""), int(width / zoom / CHARACTER_WIDTH))
     above = 0.2 * zoom * len(heading.splitlines())
     below = 0.12 * zoom * len(caption.splitlines())
-    legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) * bool(styles)
+    legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) if styles else 0.0
     height = row_height * rows + legend + above + below
     figure = NotebookFigure((width, height), DPI)
     FigureCanvasAgg(figure)
@@ -199,7 +210,9 @@ def _label_for_paper(axes: Axes, panel: Chart, left: Chart | None, inches: float
         axes.set(title="", xlabel=fill(panel.title, int(inches / CHARACTER_WIDTH)))
         return
     name = get_display_name(panel.metric) if panel.setting else panel.title
-    label = panel.y.label if panel.y.label is not None else f"{name} ({panel.unit})" if panel.unit else name
+    label = panel.y.label
+    if label is None:
+        label = f"{name} ({panel.unit})" if panel.unit else name
     axes.set(title=fill(panel.setting, int(inches / CHARACTER_WIDTH)), ylabel=fill(label, LABEL_WRAP_LENGTH))
     if inches < COLUMN_WIDTH and isinstance(locator := axes.xaxis.get_major_locator(), MaxNLocator):
         locator.set_params(nbins=4)

@@ -21,7 +21,8 @@ def escape_markdown(text: str) -> str:
 
 def join_cells(header: Sequence[str], rows: Iterable[Sequence[str]], numbers: Container[int] | None = None) -> str:
     """Return a table of cells that are Markdown already. By default, all columns but the first hold `numbers`."""
-    rule = ["---:" if (k if numbers is None else k in numbers) else "---" for k in range(len(header))]
+    right_aligned = range(1, len(header)) if numbers is None else numbers
+    rule = ["---:" if k in right_aligned else "---" for k in range(len(header))]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, rule, *rows))
 
 

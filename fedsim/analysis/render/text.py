@@ -31,7 +31,7 @@ def render_text(table: TableContent, width: int | None = None) -> str:
         widths[next(long, urgency.index(max(urgency)))] -= 1
     lines = [part for line in table.title.splitlines() for part in wrap_line(line, width) or [""]]
     for row in (header, *body):
-        name = wrap_line(row[0], widths[0], "  " * (widths[0] > 10))
+        name = wrap_line(row[0], widths[0], "  " if widths[0] > 10 else "")
         for parts in zip_longest(name, *map(wrap_line, row[1:], widths[1:]), fillvalue=""):
             cells = (f"  {part:{'>' if table.is_numeric(k) else '<'}{widths[k]}}" for k, part in enumerate(parts))
             lines.append("".join(cells).rstrip().removeprefix("" if table.title else "  "))

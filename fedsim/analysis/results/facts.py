@@ -46,7 +46,9 @@ Settings = Mapping[str, Results]
 
 
 def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if metric == SAMPLING_VARIANCE else ():
+    if metric != SAMPLING_VARIANCE:
+        return
+    for run in results.drawn[label].values():
         section = run.get_summary_section(metric)
         if "missing" in section:
             yield f"sampling variance not measured: {section['missing']}"
@@ -63,13 +65,17 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
 
 
 def _missing_probe(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if metric.startswith("probe_") else ():
+    if not metric.startswith("probe_"):
+        return
+    for run in results.drawn[label].values():
         if run.row.scenario and "probe.every" not in run.settings:
             yield "ran without the probe"
 
 
 def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
-    for summary in results.summaries[label] if metric == SAMPLING_VARIANCE else ():
+    if metric != SAMPLING_VARIANCE:
+        return
+    for summary in results.summaries[label]:
         if "mean" in get_section(summary) and summary.get("params_sha256") == sha256(b"").hexdigest():
             yield "the variance is 0 only because the clients share no parameters"
 
@@ -88,31 +94,41 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
 
 def _own_models(results: Results, label: str, metric: str) -> Iterator[str]:
     # A view with `any_data` has its own mark for this.
-    for run in results.drawn[label].values() if metric != GENERAL and not results.any_data else ():
+    if metric == GENERAL or results.any_data:
+        return
+    for run in results.drawn[label].values():
         if (data := run.describe_stand_in(metric)) and results.read_curve(run, metric):
             yield f"test scores are means over the clients' own models, evaluated on {data}"
 
 
 def _unevaluated_clients(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.counted[label].values() if re.fullmatch("personal_.*_mean", metric) else ():
+    if not re.fullmatch("personal_.*_mean", metric):
+        return
+    for run in results.counted[label].values():
         if not run.client_evaluation and not results.read_curve(run, metric):
             yield "no client was evaluated; for a personal score, set `evaluate.clients: all` in the scenario"
 
 
 def _naive_forecast(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if metric == GENERAL else ():
+    if metric != GENERAL:
+        return
+    for run in results.drawn[label].values():
         if text := describe_naive_forecast(run.get_summary_section(FORECAST)):
             yield text
 
 
 def _seen_test_set(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if is_held_out_score(metric) else ():
+    if not is_held_out_score(metric):
+        return
+    for run in results.drawn[label].values():
         if reason := results.runs.find_doubts(metric).get(run.row.run):
             yield f"the scores are unreliable: {reason}"
 
 
 def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.groups[label] if metric == GENERAL else ():
+    if metric != GENERAL:
+        return
+    for run in results.groups[label]:
         if run.entry and run.entry.conditions:
             yield f"not compared under equal conditions ({run.entry.conditions})"
 
@@ -179,16 +195,19 @@ def _list_average_rounds(results: Results, label: str) -> list[str]:
 
 def _gossip_isolation(results: Results, label: str, metric: str) -> Iterator[str]:
     means = []
-    for run in _list_gossip_runs(results, label) if metric == GENERAL else ():
-        is_synchronous = not any(key.startswith("strategy.asynchronous.") for key in run.settings)
-        if is_synchronous and (curve := results.read_curve(run, ISOLATED_FRACTION)):
-            means.append(curve[1].mean())
+    if metric == GENERAL:
+        for run in _list_gossip_runs(results, label):
+            is_synchronous = not any(key.startswith("strategy.asynchronous.") for key in run.settings)
+            if is_synchronous and (curve := results.read_curve(run, ISOLATED_FRACTION)):
+                means.append(curve[1].mean())
     if means and (mean := np.mean(means)) > MAX_ISOLATED_FRACTION:
         yield f"{mean:.0%} of a round's training clients received no model (isolated_fraction), so models hardly mix"
 
 
 def _bias_of_weights(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if get_subject(metric) == OBJECTIVE_TV else ():
+    if get_subject(metric) != OBJECTIVE_TV:
+        return
+    for run in results.drawn[label].values():
         if reason := run.get_summary_section(OBJECTIVE_TV).get("missing"):
             yield f"bias of the weights not measured: {reason}"
         elif reason := results.runs.find_doubts(metric).get(run.row.run):

@@ -235,7 +235,8 @@ def _choose_keys(runs: RunSet, options: TableOptions) -> tuple[list[str], list[s
     if options.columns is None:
         columns = [axis for axis in list_axes(runs.runs) if axis not in rows]
         columns += runs.find_separating_keys([*rows, *columns] if METHOD in rows else [*rows, *columns, METHOD])
-        columns += [METHOD] * (METHOD not in rows and len(runs.group([*rows, METHOD])) > len(runs.group(rows)))
+        if METHOD not in rows and len(runs.group([*rows, METHOD])) > len(runs.group(rows)):
+            columns.append(METHOD)
     if repeated := [key for key, count in Counter([*rows, *columns]).items() if count > 1]:
         raise ScenarioError(f"--rows, --columns: {repeated[0]} is listed twice; remove one")
     return rows, columns
@@ -406,7 +407,7 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     options = table.options
     cells = [cell for row in table.cells for cell in row]
     percent = {column.measure for column in table.columns if column.scale == 100}
-    shown = "; ".join(f"{m.title}{' (%)' * (m in percent)} {m.description}" for m in table.measures)
+    shown = "; ".join(f"{m.title}{' (%)' if m in percent else ''} {m.description}" for m in table.measures)
     spread = {
         "sd": " ± standard deviation",
         "ci": f" ± half the {CONFIDENCE_LEVEL:.0%} confidence interval",

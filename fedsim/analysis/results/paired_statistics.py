@@ -65,7 +65,9 @@ class PairedDifference(ConfidenceInterval):
         """
         if self.has_no_spread:
             return ""
-        return "above" if self.low > 0 else "below" if self.high < 0 else ""
+        if self.low > 0:
+            return "above"
+        return "below" if self.high < 0 else ""
 
 
 def compute_t_critical_value(count: int, level: float = CONFIDENCE_LEVEL) -> float:
@@ -183,12 +185,13 @@ class Paired:
         rivals = {
             name: self.values[name] for name, mean in self.intervals.items() if mean.count and name not in without
         }
-        for label in rivals if better else ():
-            sides = {
-                other.sign_if_significant for other in Paired(rivals, label, level=self.level).differences.values()
-            }
-            if sides == {"below" if better == "higher" else "above"}:
-                return label
+        if better:
+            for label in rivals:
+                sides = {
+                    other.sign_if_significant for other in Paired(rivals, label, level=self.level).differences.values()
+                }
+                if sides == {"below" if better == "higher" else "above"}:
+                    return label
         return None
 
     def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
@@ -277,7 +280,8 @@ def compute_extra_rounds_to_target(
     lowest = paired_difference([run.earliest_round_reaching_target for run in runs], baseline_rounds, level)
     highest = paired_difference(rounds, [times * run.earliest_round_reaching_target for run in baseline], level)
     may_be_zero = observed.count > 1 and lowest.mean <= 0 <= highest.mean
-    p_value = 1.0 if may_be_zero else (lowest if lowest.mean > 0 else highest).p_value
+    nearest_to_zero = lowest if lowest.mean > 0 else highest
+    p_value = 1.0 if may_be_zero else nearest_to_zero.p_value
     return replace(observed, low=lowest.low, high=highest.high, p_value=p_value)
 
 

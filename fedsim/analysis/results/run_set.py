@@ -425,12 +425,13 @@ class RunSet:
                 count += len(runs) - len(kept[place])
                 keys_that_differ |= dict.fromkeys(list_differing_keys(runs))
         included = sum(bool(run.entry and not run.entry.is_current) for runs in kept.values() for run in runs)
-        notes = [
-            f"Left out: {count_noun(count, 'run')} of earlier calls, which differ in {', '.join(keys_that_differ)}."
-        ] * bool(count)
-        return notes + [f"Included: {count_noun(included, 'run')} of earlier calls in the same folder."] * bool(
-            included
-        )
+        notes = []
+        if count:
+            differences = ", ".join(keys_that_differ)
+            notes.append(f"Left out: {count_noun(count, 'run')} of earlier calls, which differ in {differences}.")
+        if included:
+            notes.append(f"Included: {count_noun(included, 'run')} of earlier calls in the same folder.")
+        return notes
 
     def find_separating_keys(self, shown: Sequence[str]) -> list[str]:
         """Return few further keys, such that runs with equal values of all keys differ only in the seed."""
@@ -516,11 +517,12 @@ class RunSet:
         """
         new = {*metrics} - self._read_metrics
         self._read_metrics |= new
-        for store, runs in self.open_databases() if new else ():
-            if store is not None:
-                self._curves |= read_metric_curves(store, {(run.row.run, name): -1 for run in runs for name in new})
-            else:
-                self._curves |= {key: curve for key, curve in self._folder_curves.items() if key[1] in new}
+        if new:
+            for store, runs in self.open_databases():
+                if store is not None:
+                    self._curves |= read_metric_curves(store, {(run.row.run, name): -1 for run in runs for name in new})
+                else:
+                    self._curves |= {key: curve for key, curve in self._folder_curves.items() if key[1] in new}
         if SAMPLING_VARIANCE in new and is_estimate(self.define(SAMPLING_VARIANCE)):
             for key, row in {(run.row.run, SAMPLING_VARIANCE): run.row for run in self.runs}.items():
                 if row.run in self.probed:

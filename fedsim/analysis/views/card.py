@@ -106,7 +106,10 @@ def _pair(comparison: ComparisonStatistics, metric: str, at: RoundSelector = Non
 
 
 def _name_rows(card: Card, comparison: ComparisonStatistics) -> dict[str, str]:
-    return {label: m.name + " (oracle)" * (label in card.oracles) for label, m in comparison._results.methods.items()}
+    return {
+        label: f"{m.name} (oracle)" if label in card.oracles else m.name
+        for label, m in comparison._results.methods.items()
+    }
 
 
 def _name_column(card: Card, column: str) -> str:
@@ -125,7 +128,7 @@ def _format_cell(comparison: ComparisonStatistics, column: str, label: str, reco
         return format_number(compute_t_confidence_interval(totals).mean / 1e6, ",.1f")
     results = comparison._results
     doubts = results.runs.find_doubts(column)
-    mark = " (unreliable)" * any(run.row.run in doubts for run in results.groups.get(label, ()))
+    mark = " (unreliable)" if any(run.row.run in doubts for run in results.groups.get(label, ())) else ""
     if "source" in results.runs.list_marks(column, results.groups.get(label, ())):
         mean = compute_t_confidence_interval(read_values(comparison, column, label)).mean
         return f"{format_number(mean, '.2g')} (probe){mark}"

@@ -25,6 +25,7 @@ from fedsim.analysis.views.table import (
     name_difference,
 )
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
+from fedsim.core.wording import pluralize
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import format_unit, get_display_name, higher_is_better
@@ -77,7 +78,7 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
     table = add_columns(
         table, {title: [cell or "–" for cell in cells] for title, cells in columns.items() if any(cells)}
     )
-    return replace(table, title=f"Result of {count} seed{'s' * (count > 1)}: {table.title}", notes=notes)
+    return replace(table, title=f"Result of {count} {pluralize('seed', count)}: {table.title}", notes=notes)
 
 
 def build_details(comparison: ComparisonStatistics) -> list[Table]:
@@ -109,7 +110,9 @@ def _build_metric_table(comparison: ComparisonStatistics, measure: ComparisonMet
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
     paired = comparison._pair(partial(comparison.values, measure))
     seeds = len(comparison.seeds)
-    shown = [*tests, *["seeds"] * any(mean.count < seeds for mean in paired.intervals.values())]
+    shown = list(tests)
+    if any(mean.count < seeds for mean in paired.intervals.values()):
+        shown.append("seeds")
     return build_metric_table(
         comparison._results, measure.metric, paired, period, shown, seeds, comparison.extra_metrics
     )
@@ -192,16 +195,15 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
         best = find_significantly_best_strategy(comparison, measure)
         summaries = comparison.summaries[measure.name].items()
         cells = [replace(format_cell(own.interval, measure.metric), bold=label == best) for label, own in summaries]
-        columns.append(
-            (measure.name, measure.title + f" ({unit})" * bool(unit) + _ARROWS[measure.better_direction], cells)
-        )
+        heading = f"{measure.title} ({unit})" if unit else measure.title
+        columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
     if (target := comparison.target) is not None:
         heading = f"rounds to {get_display_name(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
     # For a reader, the sampling variance stays beside the bias.
     _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
     title = f"{comparison.name}: mean ± half the {CONFIDENCE_LEVEL:.0%} confidence interval"
-    title += f" over {count} seed{'s' * (count > 1)}"
+    title += f" over {count} {pluralize('seed', count)}"
     final = [measure for measure in comparison.measures if measure.reduction == "final"]
     if (last := min(map(comparison.count_evaluations_in_final_mean, final), default=1)) > 1:
         title += f"; a run's final value is the mean of its last {last} evaluations"
@@ -296,11 +298,15 @@ def arrange_panels(
 
 def build_differences_table(results: Results, metric: str, paired: Paired, percent: bool) -> Table:
     """Return the dashboard's paired differences, in which each mean is written with its interval."""
-    subject = f"Final {results.get_title(metric)}" + " (%)" * percent
+    subject = f"Final {results.get_title(metric)}"
+    if percent:
+        subject += " (%)"
     if results.describe_averaging(metric):
         subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
     is_tested = results.is_tested(metric) or not results.describe_averaging(metric)
-    shown = ["seeds", *["difference", "pairs", "p", "p (Holm)"] * is_tested]
+    shown = ["seeds"]
+    if is_tested:
+        shown += ["difference", "pairs", "p", "p (Holm)"]
     table = build_paired_table(
         _PAIRING, paired, results.titles, shown, write=partial(format_interval, metric=metric, percent=percent)
     )

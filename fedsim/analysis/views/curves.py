@@ -237,7 +237,9 @@ class MetricCurvesFigure:
         measure = Measure(self.runs, metric, self.config.smooth)
         by_seed: dict[int, Any] = defaultdict(lambda: np.full(len(ticks), np.nan))
         for index, value in enumerate(ticks.values()):
-            for seed, run in by_x[value].drawn.get(label, {}).items() if value in by_x else ():
+            if value not in by_x:
+                continue
+            for seed, run in by_x[value].drawn.get(label, {}).items():
                 by_seed[seed][index] = measure.read(run).value
         return compute_band_at(np.array([*ticks]), by_seed.values(), self.band)
 

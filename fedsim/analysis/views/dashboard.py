@@ -131,7 +131,7 @@ class Drawing:
             in_percent=declaration.most == 1,
             x=AxisOptions(AXES[self.x][0]),
             y=AxisOptions(is_log=is_norm and any((curve.mean > 0).any() for curve in curves.values())),
-            averaged=f"{window:,}-round mean" * (window > 1),
+            averaged=f"{window:,}-round mean" if window > 1 else "",
             notes=(*notes, *gap),
         )
 

@@ -62,7 +62,7 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
     labels = [re.sub("^this$", "this run", name.partition(".")[2]) or runs.get_title(name) for name in names]
     curves = {label: drawing.average(runs, runs.runs, name) for label, name in zip(labels, names, strict=True)}
     if key.endswith(SUFFIX):
-        latest = {tag: float(value) for tag in sorted(curves, key=len) for value in curves[tag].mean[-1:]}
+        latest = {tag: float(curves[tag].mean[-1]) for tag in sorted(curves, key=len) if len(curves[tag].mean)}
         return Bars(declaration.display_name, latest, AXIS, ("at the latest evaluation",))
     title = declaration.display_name
     notes = [declaration.meaning.replace("`", "")]
@@ -70,7 +70,12 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
     if key.endswith("_mean") and len(names) > 1:
         title = re.sub(r",? mean\b", "", title)
     if is_estimate(declaration):
-        title = get_display_name(key) + FROM_PROBE * bool(runs.probed) + ", unreliable" * ("unreliable" in title)
+        is_unreliable = "unreliable" in title
+        title = get_display_name(key)
+        if runs.probed:
+            title += FROM_PROBE
+        if is_unreliable:
+            title += ", unreliable"
     ends = [drawing.average(runs, runs.runs, key.removesuffix("mean") + q) for q in ("q10", "q90") if "_mean" in key]
     if ends and all(len(end.mean) for end in ends):
         low, high = (np.interp(curves[labels[0]].rounds, end.rounds, end.mean) for end in ends)
@@ -122,7 +127,8 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
     clauses = [f"mean {latest.pop('dp_epsilon_mean'):.3g}"] if "dp_epsilon_mean" in latest else []
     with suppress(KeyError, TypeError):
         clauses.append(f"for {privacy['unit']}, delta {privacy['delta']}")
-        clauses += [f"not covered: {', '.join(privacy['not_covered'])}"] * bool(privacy["not_covered"])
+        if privacy["not_covered"]:
+            clauses.append(f"not covered: {', '.join(privacy['not_covered'])}")
     notes["dp_epsilon"] = "; ".join(clauses)
     cells = {}
     for name, value in latest.items():
@@ -134,6 +140,6 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
     cells |= {name: CellText("none", note=str(reason)) for name, reason in reasons.items() if reason}
     if (seconds := means.get("round_s", 0)) > 0:
         remaining = timedelta(seconds=round(min(1e9, max(0, row.rounds - row.round) * seconds)))
-        left = f", {remaining} left" * (row.status == "running")
+        left = f", {remaining} left" if row.status == "running" else ""
         cells["speed"] = CellText(choose_digits(1 / seconds).format(1 / seconds), note=f"rounds/s{left}")
     return Table("", ("", ""), tuple((get_display_name(name), cell) for name, cell in cells.items()))

@@ -47,11 +47,15 @@ def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
     if not cell.values:
         return CellText(note=note)
     digits = _choose_digits(table, column, cell.mean)
+    mark = ""
+    if table.options.marks and cell.is_significant:
+        mark = WORSE if cell.is_worse else "*"
+    if cell.stand_in:
+        mark += "†"
     return CellText(
         mean=(">" if cell.problems[UNREACHED] else "") + digits.format(cell.mean),
         spread=digits.format(cell.spread) if isfinite(cell.spread) else "",
-        mark=(WORSE if cell.is_worse else "*") * (table.options.marks and cell.is_significant)
-        + "†" * bool(cell.stand_in),
+        mark=mark,
         note=note,
         bold=table.options.bold and cell.is_best,
     )
@@ -63,7 +67,8 @@ def tabulate(table: MainTable) -> Table:
     columns: list[tuple[list[str], Sequence[str | CellText]]] = []
     for index, column in enumerate(table.columns):
         headings = [*map(format_key_value, table.column_keys, column.place)]
-        headings += [column.measure.title + " (%)" * (column.scale == 100)] * names_measure
+        if names_measure:
+            headings.append(f"{column.measure.title} (%)" if column.scale == 100 else column.measure.title)
         columns.append((headings, [_format_cell(table, column, row[index]) for row in table.cells]))
     blank = [""] * (len(headings) - 1)
     if table.options.rank:

@@ -26,10 +26,13 @@ def chart_partition(summary: PartitionSummary, title: str) -> list[Plot]:
     overall_left = 1.02 * len(bars) - 0.5
     overall_width = max(width, 0.025 * len(bars))
     names = map(str, summary.sampled_clients[order]) if count <= MAX_NAMED_CLIENTS else ()
+    x_label = "clients, ordered by main label"
+    if count < total:
+        x_label = f"{count:,} of {total:,} {x_label}"
+    if len(bars) < count:
+        x_label += f"; each bar stands for about {count / len(bars):.0f}"
     x = AxisOptions(
-        f"{count:,} of {total:,} " * (count < total)
-        + "clients, ordered by main label"
-        + f"; each bar stands for about {count / len(bars):.0f}" * (len(bars) < count),
+        x_label,
         limits=(-0.5, overall_left + overall_width),
         ticks=dict([*enumerate(names), (overall_left + overall_width / 2, "all")]),
     )

@@ -118,7 +118,7 @@ def _plot_histogram(title: str, quantity: str, counted: str, counts: Ids, first:
     starts = np.arange(0, len(shares), width)
     heights = np.add.reduceat(shares, starts)
     mean = first + float(np.arange(len(shares)) @ shares)
-    x = AxisOptions(quantity + f", in bins of {width}" * (width > 1), is_count=True)
+    x = AxisOptions(f"{quantity}, in bins of {width}" if width > 1 else quantity, is_count=True)
     y = AxisOptions(f"share of {counted}", is_log=heights.max() > 30 * np.median(heights[heights > 0]))
     bars = Boxes(first + starts - 0.5 + 0.07 * width, 0.86 * width, 0, heights, style=2)
     return Plot(title, x, y, [bars, Level("x", mean, f"mean {mean:.3g}")])
@@ -166,7 +166,7 @@ def _plot_labels(label_counts: Counts, rates: Vector) -> Plot:
     overall, sampled = compute_label_shares(rates, label_counts)
     correlations = correlate_labels_with_participation(rates, label_counts)
     shown = np.sort(np.argsort(-np.abs(sampled - overall))[:MAX_LABELS])
-    breaks = ["\n" * (1 + (len(shown) > 12) * (k % 2)) for k in range(len(shown))]
+    breaks = ["\n\n" if len(shown) > 12 and k % 2 else "\n" for k in range(len(shown))]
     names = [f"{k}{gap}{correlations[k]:+.2f}".removesuffix("+nan") for k, gap in zip(shown, breaks, strict=True)]
     title = "Labels" + f" ({len(shown)} of {len(overall)} that differ most)" * (len(shown) < len(overall))
     remark = (
@@ -219,6 +219,8 @@ def _plot_weights(stats: UpdateArrivalStatistics, target: Vector, effective: Vec
     if effective is not None:
         marks.append(Line(seconds, effective[seen] / target[seen], "effective weight", marker="."))
     unseen = int((stats.arrivals == 0).sum())
-    title = "Client weights" + f"; {unseen:,} clients sent no update" * bool(unseen)
+    title = "Client weights"
+    if unseen:
+        title += f"; {unseen:,} clients sent no update"
     x = AxisOptions("seconds per update", is_log=len(seen) > 0 and seconds.max() > 10 * seconds.min() > 0)
     return Plot(title, x, AxisOptions("relative to the target weight"), marks)

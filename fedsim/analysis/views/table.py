@@ -107,7 +107,9 @@ def build_paired_table(
 
 def name_difference(baseline: str, level: float) -> str:
     """Return the heading of a column of paired differences whose intervals have the confidence `level`."""
-    return f"difference to {baseline}" + " (simultaneous)" * (level > CONFIDENCE_LEVEL)
+    if level > CONFIDENCE_LEVEL:
+        return f"difference to {baseline} (simultaneous)"
+    return f"difference to {baseline}"
 
 
 def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:

@@ -141,8 +141,9 @@ def _put_app_first_on_import_path(folder: Path, package: str) -> None:
     Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """
     app_modules = _find_imported_app_modules(folder)
-    for name in app_modules if find_files_edited_since_import(app_modules.values()) else ():
-        del sys.modules[name]
+    if find_files_edited_since_import(app_modules.values()):
+        for name in app_modules:
+            del sys.modules[name]
     sys.path[:] = [str(folder), *(entry for entry in sys.path if entry != str(folder))]
     if not ((folder / package).is_dir() or (folder / f"{package}.py").is_file()):
         return

@@ -22,8 +22,9 @@ from fedsim.clients.custom.random_generators import seed_generators
 from fedsim.core import ScenarioError
 from fedsim.flower_private import ErrorCode, TaskIdentity
 
-RUN_ID, SERVER_ID = 1, 1
-"""Flower's run id and the server's node id."""
+# Flower's run id and the server's node id.
+RUN_ID = 1
+SERVER_ID = 1
 
 CapturedOutput = list[tuple[str, str]]
 """Captured output in order, as (`stdout` or `stderr`, text)."""

@@ -25,8 +25,11 @@ from fedsim.core.config.input_files import HashedInputFile, describe_input_chang
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 from fedsim.flower_private import ErrorCode, TaskIdentity
 
-POLL_INTERVAL_S, CONNECTION_CHECK_S, WAIT_NOTICE_S = 0.02, 1.0, 10.0
-"""Intervals in seconds for polling replies, for checking connections, and for logging that the run is waiting."""
+# Intervals in seconds for polling replies, for checking connections, and for logging that the run is waiting.
+POLL_INTERVAL_S = 0.02
+CONNECTION_CHECK_S = 1.0
+WAIT_NOTICE_S = 10.0
+
 CONNECT_TIMEOUT_S = 300.0
 """How long to wait for all nodes to be connected."""
 LOST_NODE_CODES = (ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_MESSAGE_UNAVAILABLE)
@@ -111,16 +114,17 @@ class FlowerGrid(NodeGrid):
                 )
                 for message_id in self.flower_grid.push_messages([question]):
                     questions[message_id] = flower_id
-            for reply in self.flower_grid.pull_messages(list(questions)) if questions else ():
-                flower_id = questions.pop(reply.metadata.reply_to_message_id)
-                if not reply.has_error():
-                    fields = flower_records.decode_node_command(reply.content)[1]
-                    self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
-                    self._check_input_files_match(int(fields["part"]), fields.get("files", ()))
-                    if flower_id in self._flower_ids.values():
-                        self._check_rounding(fields)
-                elif reply.error.code not in LOST_NODE_CODES:
-                    raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
+            if questions:
+                for reply in self.flower_grid.pull_messages(list(questions)):
+                    flower_id = questions.pop(reply.metadata.reply_to_message_id)
+                    if not reply.has_error():
+                        fields = flower_records.decode_node_command(reply.content)[1]
+                        self._register_supernode(flower_id, int(fields["part"]), int(fields["parts"]))
+                        self._check_input_files_match(int(fields["part"]), fields.get("files", ()))
+                        if flower_id in self._flower_ids.values():
+                            self._check_rounding(fields)
+                    elif reply.error.code not in LOST_NODE_CODES:
+                        raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
             missing = ", ".join(str(part) for part in range(self._num_partitions) if part not in self._flower_ids)
             if missing and now - began > CONNECT_TIMEOUT_S:

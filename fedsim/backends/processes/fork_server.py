@@ -167,8 +167,9 @@ def _run_fork_server_loop(descriptor: int, preload: Sequence[str]) -> NoReturn:
     control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)
     with exempting_objects_from_gc():
-        for name in preload if hasattr(os, "fork") else ():
-            import_module(name)
+        if hasattr(os, "fork"):
+            for name in preload:
+                import_module(name)
     with suppress(ConnectionError):
         while True:
             request, files, _, _ = socket.recv_fds(control, REQUEST.size, 2)

@@ -12,6 +12,7 @@ from fedsim.backends.heartbeat import WAIT_NOTICE_S
 from fedsim.backends.ray import autoscaler, private
 from fedsim.backends.ray.reservations import Reservation, release, reserve_separately, reserve_together
 from fedsim.core import CapacityError, ClusterLostError
+from fedsim.core.wording import pluralize
 
 if TYPE_CHECKING:
     from fedsim.scenario import HostGroup
@@ -204,7 +205,7 @@ def reserve_hosts(
     together = reserve_together(required)
     separate: list[Reservation] = []
     try:
-        wait_for_any(together, f"{len(required)} host{'s' * (len(required) > 1)} at once", capacity_s, notice)
+        wait_for_any(together, f"{len(required)} {pluralize('host', len(required))} at once", capacity_s, notice)
         separate = reserve_separately(optional)
         wait_for_any(separate, "a host", capacity_s, notice)
         deadline = time.monotonic() + GRANT_S

@@ -132,10 +132,13 @@ def read_installed_versions(packages: Mapping[str, str], own_package: str = "fed
             versions[name] = "missing"
     digest = hashlib.sha256()
     spec = find_spec(own_package)
-    for folder in (spec.submodule_search_locations or []) if spec else []:
-        walked = os.walk(folder, followlinks=True)  # in a checkout, two packages are symbolic links
-        for path in sorted(Path(parent, name) for parent, _, names in walked for name in names if name.endswith(".py")):
-            digest.update(path.read_bytes())
+    if spec:
+        for folder in spec.submodule_search_locations or []:
+            walked = os.walk(folder, followlinks=True)  # in a checkout, two packages are symbolic links
+            for path in sorted(
+                Path(parent, name) for parent, _, names in walked for name in names if name.endswith(".py")
+            ):
+                digest.update(path.read_bytes())
     versions["fedsim source digest"] = digest.hexdigest()[:12]
     return versions
 

@@ -9,6 +9,7 @@ import click
 import typer
 
 from fedsim.cli.options import RunsArgument, StoreOption
+from fedsim.core.wording import pluralize
 
 
 def delete(
@@ -43,7 +44,7 @@ def delete(
         ids = {row.run for row in rows}
         if not (count := len({*ids, *removed.values()})):
             raise ScenarioError(f"{', '.join(runs)}: has no records of its own in {database}, so nothing was deleted")
-        if not yes and not _confirm_deletion(f"Permanently delete {count} run{'s' * (count > 1)}?"):
+        if not yes and not _confirm_deletion(f"Permanently delete {count} {pluralize('run', count)}?"):
             raise ScenarioError("nothing was deleted; pass --yes to delete without confirmation")
         with ExitStack() as stack:
             # Lock all folders first, so that an active run is rejected before anything is deleted.
@@ -54,8 +55,9 @@ def delete(
             if ids:
                 delete_run_rows(database, ids)
             remember_deletion(database, {row.run for row in rows if row.folder} - {*removed.values()})
-            for folder in locked if folders else ():
-                folder.clear()
+            if folders:
+                for folder in locked:
+                    folder.clear()
         for path in removed:
             try:
                 Path(path).rmdir()

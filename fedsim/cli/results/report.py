@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import RunsArgument, StoreOption
+from fedsim.core.wording import pluralize
 
 
 def report(
@@ -44,6 +45,6 @@ def report(
         else:
             atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
         groups = len(run_report.results.groups)
-        typer.echo(f"{out}: {len(rows)} run{'s' * (len(rows) > 1)} in {groups} group{'s' * (groups > 1)}")
+        typer.echo(f"{out}: {len(rows)} {pluralize('run', len(rows))} in {groups} {pluralize('group', groups)}")
         if run_report.excluded_runs_note:
             typer.echo(f"excluded runs: {run_report.excluded_runs_note}", err=True)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.wording import count_noun
+from fedsim.core.wording import count_noun, pluralize
 
 if TYPE_CHECKING:
     from fedsim.metrics.service_client import ServiceClient
@@ -57,8 +57,8 @@ def sync(
                 counts.update(_send(client, reader, Path(folder)))
     others = "".join(f", {counts[outcome]} {outcome}" for outcome in ("skipped", "failed") if counts[outcome])
     typer.echo(
-        f"{total} run{'s' * (total > 1)}: {counts['updated']} updated, {counts['up to date']} up to date{others}; "
-        f"sent {counts['rounds']} rounds"
+        f"{total} {pluralize('run', total)}: {counts['updated']} updated, "
+        f"{counts['up to date']} up to date{others}; sent {counts['rounds']} rounds"
     )
     if counts["failed"]:
         raise ScenarioError(

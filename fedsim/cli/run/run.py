@@ -32,8 +32,9 @@ def run(
         from fedsim.scenario.loading import load_for_single_run
 
     loaded = load_for_single_run(lambda more: load(scenario, [*collect_scenario_overrides(set_, device), *more]))
-    for warning in () if quiet else find_warnings(loaded, single_run=True):
-        typer.echo(str(warning), err=True)
+    if not quiet:
+        for warning in find_warnings(loaded, single_run=True):
+            typer.echo(str(warning), err=True)
 
     with prestart_fork_server(loaded) as fork_server:
         # Import the engine only now, so that scenario errors are reported without waiting for PyTorch.

@@ -235,12 +235,12 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     else:
         typer.echo(f"\n{render_text(build_answer(study), ANSWER_WIDTH)}\n")
     patterns = ("comparison.*", "table.*", "figure.*", "tuning.*", "settings")
-    files = [path.name + "/" * path.is_dir() for pattern in patterns for path in sorted(study.folder.glob(pattern))]
+    written = [path for pattern in patterns for path in sorted(study.folder.glob(pattern))]
+    files = [f"{path.name}/" if path.is_dir() else path.name for path in written]
     folder = study.folder.relative_to(Path.cwd()) if study.folder.is_relative_to(Path.cwd()) else study.folder
     reused = sum(entry.outcome.was_reused for entry in study.entries)
-    typer.echo(
-        f"{folder}/: {count_noun(len(study.entries), 'run')}" + f", {reused} of them finished before" * bool(reused)
-    )
+    reuse_note = f", {reused} of them finished before" if reused else ""
+    typer.echo(f"{folder}/: {count_noun(len(study.entries), 'run')}{reuse_note}")
     hint = "" if details else "; --details prints the other tables"
     typer.echo("\n".join(wrap_line(f"  {', '.join(files)}{hint}", ANSWER_WIDTH, "  ")))
 

@@ -30,7 +30,8 @@ def doctor(
     from fedsim.study.doctor.examination import examine
     from fedsim.study.doctor.report import Outcome, Report
 
-    for key, problem in RayEngine(address=address).find_problems():
+    if problems := list(RayEngine(address=address).find_problems()):
+        key, problem = problems[0]
         raise ScenarioError(f"--{key}: {problem}")
     report = Report(typer.echo, None if address == "local" else address)
     typer.echo(f"fedsim doctor --device {device}")

@@ -98,6 +98,7 @@ def explain(
     folder = explanation.folder
     shown = folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder
     reused = sum(run.was_reused for run in runs.values())
-    typer.echo(f"{shown}/: {count_noun(len(runs), 'run')}" + f", {reused} of them finished before" * bool(reused))
+    reuse_note = f", {reused} of them finished before" if reused else ""
+    typer.echo(f"{shown}/: {count_noun(len(runs), 'run')}{reuse_note}")
     typer.echo("  explanation.csv, explanation.md, explanation.png")
     end_study(folder, explanation.exit_code, filter(None, (run.rerun_reason for run in runs.values())))

@@ -11,6 +11,7 @@ import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_scenario_overrides
 from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_scenario_warnings
+from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import PaperReproductionResult
@@ -149,7 +150,8 @@ def _print_claim_verdicts(result: PaperReproductionResult) -> None:
             untested += 1
             continue
         typer.echo(f"  {tested.verdict_text:<{width}}  {tested.claim.says}")
-        typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} seed{'s' * (row[3] != '1')}")
+        noun = "seed" if row[3] == "1" else "seeds"
+        typer.echo(f"  {'':<{width}}  {row[4]}: {row[2]}, {row[3]} {noun}")
     if untested:
         typer.echo(f"  no values for {untested} of {len(result.claim_results)} claims")
 
@@ -164,5 +166,5 @@ def _print_available_cards() -> None:
         assert card is not None, f"{name}: the built-in card is invalid"
         data = f"{dataset}{' (you provide the files)' if card.files else ''}"
         hours = f"full {card.hours.full:g} h, quick {60 * card.hours.quick:.2g} min"
-        claims = f"{len(card.claims)} claim{'s' * (len(card.claims) > 1)}, {card.seeds} seed{'s' * (card.seeds > 1)}"
+        claims = f"{count_noun(len(card.claims), 'claim')}, {count_noun(card.seeds, 'seed')}"
         typer.echo(f"\n{name}  {card.title}\n  {claims}; {hours}; data: {data}")

@@ -111,11 +111,15 @@ def _build_sweep_results_table(result: Sweep) -> Table:
     main = [*dict.fromkeys(filter(None, personal)), *MAIN_METRICS]
     seeds = len({point.values["seed"] for point in result.points if "seed" in point.values})
     lines: list[tuple[Mapping[str, Any], str, dict[str, str]]] = []
-    for values, succeeded, means in result.average_over_seeds() if seeds > 1 else ():
-        lines.append((values, f"{succeeded}/{seeds}", {name: format_mean_with_interval(means[name]) for name in means}))
-    for point in result.points if seeds <= 1 else ():
-        status, final = (point.outcome.status, point.outcome.measured) if point.outcome else ("not run", {})
-        lines.append((point.values, status, {name: format_number(final[name], ".4g") for name in final}))
+    if seeds > 1:
+        for values, succeeded, means in result.average_over_seeds():
+            intervals = {name: format_mean_with_interval(means[name]) for name in means}
+            lines.append((values, f"{succeeded}/{seeds}", intervals))
+    else:
+        for point in result.points:
+            status = point.outcome.status if point.outcome else "not run"
+            final = point.outcome.measured if point.outcome else {}
+            lines.append((point.values, status, {name: format_number(final[name], ".4g") for name in final}))
     settings, statuses, scores = zip(*lines, strict=True)
     columns = {axis: [format_hyperparameter_value(values[axis]) for values in settings] for axis in settings[0]}
     if result.scorer is not None:

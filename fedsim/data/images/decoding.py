@@ -22,8 +22,11 @@ CropBox = tuple[float, float, float, float]
 
 CENTER_CROP_FRACTION = 224 / 256
 """The share of the shorter side that a center crop keeps, as in the usual evaluation on ImageNet."""
-_AREAS, _ASPECTS, _ATTEMPTS = (0.08, 1.0), (3 / 4, 4 / 3), 10
-"""The parameters of the random crop, which are the defaults of torchvision's `RandomResizedCrop`."""
+
+# The parameters of the random crop, which are the defaults of torchvision's `RandomResizedCrop`.
+_AREAS = (0.08, 1.0)
+_ASPECTS = (3 / 4, 4 / 3)
+_ATTEMPTS = 10
 
 
 @dataclass(frozen=True, eq=False)

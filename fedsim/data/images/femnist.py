@@ -13,6 +13,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import (
     Partitioned,
@@ -88,8 +89,7 @@ class Femnist(DatasetConfig):
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the JSON files and make each writer a client. The subfolder `test` becomes the global test set."""
-        for key, message in self.find_problems_in(folder):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", self.find_problems_in(folder))
         directory = resolve_path(self.path, folder)
         users, test_users = self.read_arrays(folder)
         if self.clients is not None and self.clients > len(users.names):

@@ -174,8 +174,9 @@ def name_classes(listings: Iterable[ImageListing], renamed: Mapping[str, str]) -
         log.warning("data.rename_labels: there is no class folder %r", name)
     classes = {name: renamed.get(name, name) for name in parents}
     groups = defaultdict(list)
-    for name in sorted(parents.keys() - renamed.keys()) if get_behaviors().merges_class_spellings else ():
-        groups[unicodedata.normalize("NFKC", name).strip().casefold()].append(name)
+    if get_behaviors().merges_class_spellings:
+        for name in sorted(parents.keys() - renamed.keys()):
+            groups[unicodedata.normalize("NFKC", name).strip().casefold()].append(name)
     merged = []
     separate = []
     for folded, names in groups.items():

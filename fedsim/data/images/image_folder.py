@@ -17,6 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.images.folder_layout import (
     ImageListing,
@@ -139,8 +140,7 @@ class ImageFolder(DatasetConfig):
         from fedsim.data.images.mask_decoding import MaskReader, scan_masks
         from fedsim.data.images.pixel_format import PixelFormat, detect_pixel_format
 
-        for key, message in self.find_problems_in(folder):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", self.find_problems_in(folder))
         folders = self._resolve_folders(folder)
         has_masks = self.has_masks(folder)
         root = os.path.commonpath(list(folders.values()))
@@ -148,8 +148,8 @@ class ImageFolder(DatasetConfig):
         list_files = partial(list_pairs, mask_of=mask_of) if has_masks else list_images
         listings = separate_splits(*(list_files(key, directory, root) for key, directory in folders.items()))
         train = listings[0]
-        for key, message in self._find_owner_problems(folders["path"], train.owners) if has_masks else ():
-            raise ScenarioError(f"data.{key}: {message}")
+        if has_masks:
+            raise_first_problem("data", self._find_owner_problems(folders["path"], train.owners))
         self._warn_about_split_folders(train.owners or train.labels)
         # Until the masks are attached, all images have one class.
         classes, class_of = ([""], {"": ""}) if has_masks else self._name_classes(listings, folders)

@@ -126,7 +126,8 @@ def _read_numbers(file: TableFile, column: TableColumn) -> Vector:
         texts, codes = column.cells.factorize()
         plain = [None if "," in text else normalize_number_text(text, "point") for text in texts]
         values = np.array([text or "inf" for text in plain], np.float64)[codes]
-    for row in np.flatnonzero(np.abs(values) > np.finfo(np.float32).max).tolist():
+    if too_large := np.flatnonzero(np.abs(values) > np.finfo(np.float32).max).tolist():
+        row = too_large[0]
         cell = column.cells.take([row])[0].strip()[:40]
         problem = f"the column {column.name!r} needs finite numbers, but holds {cell!r}"
         raise ScenarioError(f"{file.describe_row(row)}: {problem}; correct or empty the cell")

@@ -177,10 +177,13 @@ class _NewTable:
             advice = "remove such rows, or set `data.repeated_times` to first, last or mean"
             raise ScenarioError(f"{self.file.describe_row(row)}: {problem}; {advice}")
         usual = self.record["time_steps"]
-        for step in order.steps if usual else ():
-            if not min(usual) / BREAK_FACTOR <= step <= max(usual) * BREAK_FACTOR:
-                message = "data.time: warning: rows are %g apart (in seconds for dates), but the run's were %g apart"
-                log.warning(message, step, np.clip(step, min(usual), max(usual)))
+        if usual:
+            for step in order.steps:
+                if not min(usual) / BREAK_FACTOR <= step <= max(usual) * BREAK_FACTOR:
+                    message = (
+                        "data.time: warning: rows are %g apart (in seconds for dates), but the run's were %g apart"
+                    )
+                    log.warning(message, step, np.clip(step, min(usual), max(usual)))
         return order
 
     def _keep_complete(self, wanted: Mask) -> Mask:

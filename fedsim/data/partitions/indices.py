@@ -120,8 +120,9 @@ class Indices(PooledDataPartition):
             return super().divide(pool, clients, seed)
         owners = self.read_owners(pool.num_rows, clients)[pool.rows]
         training = self._mark_owners(self._read().train, pool.num_rows)[pool.rows]
-        for client in np.setdiff1d(np.arange(clients), training)[:1]:
-            name = self.list_client_names()[client]
+        empty_clients = np.setdiff1d(np.arange(clients), training)
+        if len(empty_clients):
+            name = self.list_client_names()[empty_clients[0]]
             raise self._error(f"all examples of client {name} are dropped, held out or left out; give it more")
         return Division(owners, pool.labels)
 

@@ -46,10 +46,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     if not callable(function):
         raise build_invalid_plugin_error(extension_point, plugin_ref)
     is_instance = not is_class and function is not target
+    supplied = () if is_class else PARTITION_ARGUMENTS
     options, argument_names = (
-        ((), frozenset[str]())
-        if is_instance
-        else read_plugin_options(extension_point, plugin_ref, without=() if is_class else PARTITION_ARGUMENTS)
+        ((), frozenset[str]()) if is_instance else read_plugin_options(extension_point, plugin_ref, without=supplied)
     )
     try:
         if function is not target:

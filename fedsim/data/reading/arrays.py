@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
 from fedsim.data.partitioned import (
     Features,
@@ -80,8 +81,9 @@ def partition_arrays(
     ScenarioError : an array is missing, holds NaN, or has a wrong type, shape or length.
     """
     column = partition.id_column
-    for key, message in check_array_shapes_and_dtypes(arrays, source, column, arrays if names is None else names):
-        raise ScenarioError(f"data.{key}: {message}")
+    raise_first_problem(
+        "data", check_array_shapes_and_dtypes(arrays, source, column, arrays if names is None else names)
+    )
     allow_token_ids = allow_token_ids and divisor in (None, 1.0)
     given = GivenArrays(
         has_test_set="x_test" in arrays,
@@ -92,8 +94,7 @@ def partition_arrays(
     )
     # Only the model shows whether rows of bytes are tokens.
     if given.lacks_divisor and not (given.has_narrow_integers and arrays["x"].ndim == 2):
-        for key, message in find_unscaled_pixel_problems(arrays, source):
-            raise ScenarioError(f"data.{key}: {message}")
+        raise_first_problem("data", find_unscaled_pixel_problems(arrays, source))
     divisor = divisor or 1.0
     x = convert_features_to_storage_dtype(source, arrays, "x", tokens=allow_token_ids)
     targets = convert_targets_to_classes_or_floats(
@@ -310,7 +311,7 @@ def convert_to_channels_first(arrays: Mapping[str, Array], layout: ArrayLayout |
     converted = dict(arrays)
     for name in ("x", "x_test"):
         if layout is not None and name in arrays:
-            for text in check_image_layout(arrays[name], name, layout):
+            if text := next(check_image_layout(arrays[name], name, layout), None):
                 raise ScenarioError(f"data.layout: {text}")
             if layout == "channels_last" and arrays[name].ndim >= 4:
                 converted[name] = np.ascontiguousarray(np.moveaxis(arrays[name], -1, 1))
@@ -379,8 +380,9 @@ def convert_features_to_storage_dtype(source: str, arrays: Mapping[str, Array], 
     x = arrays[name]
     if x.dtype != np.uint8 and not (tokens and x.dtype == np.int64):
         if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_loading_saved_scenario():
-            for column in np.flatnonzero(find_columns_imprecise_in_float32(x)):
-                raise ScenarioError(f"data.path: {source}: column {column} of x holds {PRECISION_LOSS_MESSAGE}")
+            imprecise = np.flatnonzero(find_columns_imprecise_in_float32(x))
+            if len(imprecise):
+                raise ScenarioError(f"data.path: {source}: column {imprecise[0]} of x holds {PRECISION_LOSS_MESSAGE}")
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
         if not np.isfinite(x).all():

@@ -62,8 +62,8 @@ def convert_dataframe_to_arrays(
     ScenarioError : a feature is not numeric, or a value is missing.
     """
     assert columns.label is not None
-    for name in _find_duplicate_columns(frame.columns.tolist(), columns):
-        raise ScenarioError(f"data.{key}: {source} has two columns called {name!r}; rename one")
+    if duplicates := list(_find_duplicate_columns(frame.columns.tolist(), columns)):
+        raise ScenarioError(f"data.{key}: {source} has two columns called {duplicates[0]!r}; rename one")
     frame = convert_decimals_to_floats(frame.infer_objects())  # An object column may hold only numbers.
     y, numbers = _read_targets(frame[columns.label], source, describe_row)
     names = _select_features(frame, columns, source, describe_row, key)

@@ -461,11 +461,12 @@ def _read_dataset_examples(dataset: Any) -> CachedExamples:
     pairs = CachedExamples(len(dataset))
     for index in range(len(dataset)):
         x, y = split_features_and_target(dataset[index], index)
-        for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if index else ():
-            if array.shape != np.shape(first):
-                raise InvalidPluginError(
-                    f"{name} of item {index} has shape {array.shape}, but that of item 0 has {np.shape(first)}"
-                )
+        if index:
+            for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True):
+                if array.shape != np.shape(first):
+                    raise InvalidPluginError(
+                        f"{name} of item {index} has shape {array.shape}, but that of item 0 has {np.shape(first)}"
+                    )
         pairs.append(x, y)
     return pairs
 

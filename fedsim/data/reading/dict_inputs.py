@@ -158,7 +158,9 @@ def _may_contain_input_dicts(value: Any) -> bool:
 
 
 def _list_column_names(value: Any) -> list[str]:
-    return list(value.column_names if is_huggingface_dataset(value) else value if isinstance(value, Mapping) else ())
+    if is_huggingface_dataset(value):
+        return list(value.column_names)
+    return list(value) if isinstance(value, Mapping) else []
 
 
 def _find_label_column(value: Any, columns: ColumnNames) -> str | None:
@@ -238,7 +240,9 @@ def _pad_sequences(name: str, parts: Sequence[Array | list[Array]], fill: int) -
 
 def _choose_model_input_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]:
     kinds = {part.dtype.kind for part in parts}
-    return "float32" if "f" in kinds else "bool" if kinds == {"b"} else "int64"
+    if "f" in kinds:
+        return "float32"
+    return "bool" if kinds == {"b"} else "int64"
 
 
 def _has_removable_trailing_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:

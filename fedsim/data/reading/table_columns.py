@@ -426,7 +426,8 @@ class TableParser:
                 cells = cells + file.cells(find_column(file, main.names[index], "test_path"))
             texts, values = _encode_categories([cell if cell.strip() else "" for cell in cells], np.arange(len(cells)))
             if key == "input":  # Most instructions need no input, so an empty one is not missing.
-                texts, values = (*texts, ""), np.where(np.isnan(values), len(texts), values)
+                values = np.where(np.isnan(values), len(texts), values)
+                texts = (*texts, "")
             features.append(FeatureColumn(main.names[index], values, texts))
         return features, {name: "not named" for index, name in enumerate(main.names) if index not in taken}
 
@@ -509,7 +510,8 @@ class TableParser:
     def _parse_numeric_feature(self, column: TableColumn, key: str) -> FeatureColumn:
         with np.errstate(over="ignore"):
             values = column.values.astype(np.float32)
-        for row in np.flatnonzero(np.isinf(values)).tolist():
+        if infinite_rows := np.flatnonzero(np.isinf(values)).tolist():
+            row = infinite_rows[0]
             cell = _quote_cell_for_message(column, row)
             message = f"holds {cell} in {self._describe_row_location(row)}, which is not a finite float32"
             raise ColumnError(key, f"the column {column.name!r} {message}; correct or empty the cell")
@@ -605,10 +607,12 @@ class TableParser:
             self._warn_about_summary_rows("client", names, values)
             return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
-        ids = [
-            text if not is_whole else "" if np.isnan(number) else _format_integer_client_id(text, number)
-            for text, number in zip(texts, numbers, strict=True)
-        ]
+        ids = list(texts)
+        if is_whole:
+            ids = [
+                "" if np.isnan(number) else _format_integer_client_id(text, number)
+                for text, number in zip(texts, numbers, strict=True)
+            ]
         ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
         order = {client_id: (rank, len(client_id), client_id) for client_id, rank in zip(ids, ranks, strict=True)}
         names, values = _encode_categories(ids, codes, order)

@@ -107,9 +107,10 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
         return filtered
     for label, y in labels.items():
         is_unmasked = y != IGNORE_INDEX
-        for name, array in arrays.items() if not is_unmasked.all() else ():
-            if name.endswith("_test") == label.endswith("_test") and array.shape[:1] == y.shape:
-                filtered[name] = array[is_unmasked]
+        if not is_unmasked.all():
+            for name, array in arrays.items():
+                if name.endswith("_test") == label.endswith("_test") and array.shape[:1] == y.shape:
+                    filtered[name] = array[is_unmasked]
         if not is_unmasked.all():
             filtered[KEPT + label.removeprefix("y")] = is_unmasked
     return filtered

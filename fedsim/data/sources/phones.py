@@ -62,7 +62,10 @@ class Phones(Source):
         raise ScenarioError("no package has this log; use --source publisher, or --from a clone of dhruvsgarg/flame")
 
     def _unpack_local_archive_or_folder(self, path: Path, into: Path) -> None:
-        for folder in (path / FOLDER, path, *[path.parent] * (path.suffix == ".json")):
+        candidates = [path / FOLDER, path]
+        if path.suffix == ".json":
+            candidates.append(path.parent)
+        for folder in candidates:
             if (folder / self.downloads[0].name).is_file():
                 self._convert([folder / download.name for download in self.downloads], into)
                 return

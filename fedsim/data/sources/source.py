@@ -27,8 +27,10 @@ DOWNLOAD_ORIGINS = ("publisher", "packages")
 """The places from which a dataset can be downloaded: the values of `--source` and `FEDSIM_DATA_SOURCE`."""
 MANIFEST = ".sha256.json"
 """The name of the file that records the checksums of the files unpacked from official downloads."""
-_PACKAGE_FOLDER, _DOWNLOADS_FOLDER = "fetched", "downloads"
-"""The temporary folders that are kept after a failure, so that finished downloads are not repeated."""
+
+# The temporary folders that are kept after a failure, so that finished downloads are not repeated.
+_PACKAGE_FOLDER = "fetched"
+_DOWNLOADS_FOLDER = "downloads"
 
 
 @dataclass(frozen=True)

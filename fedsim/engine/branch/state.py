@@ -132,10 +132,11 @@ def _add_last_rounds_of_peers(saved: Any, old: Any, new: Any, record: RunRecord)
     if (old.progress.last_seen is None) == (new.progress.last_seen is None):
         return
     last_seen = copy(new.progress.last_seen)
-    for round in () if last_seen is None else range(1, saved.progress.round + 1):
-        if "participants" not in record.vectors.get(round, {}):
-            raise refuse(["evaluate.clients"], "the parent's folder and database do not say who took part")
-        last_seen[record.vectors[round]["participants"]] = round
+    if last_seen is not None:
+        for round in range(1, saved.progress.round + 1):
+            if "participants" not in record.vectors.get(round, {}):
+                raise refuse(["evaluate.clients"], "the parent's folder and database do not say who took part")
+            last_seen[record.vectors[round]["participants"]] = round
     saved.progress = replace(saved.progress, last_seen=last_seen)
     old.progress = replace(old.progress, last_seen=new.progress.last_seen)
 

@@ -133,7 +133,9 @@ class ClientEvaluation:
     def _average_named_groups(self, scores: ClientScores) -> dict[str, float]:
         metrics = {}
         for kind, prefix in PREFIX_BY_MODEL_KIND.items():
-            for name, members in self.named_groups.items() if kind in scores.values else ():
+            if kind not in scores.values:
+                continue
+            for name, members in self.named_groups.items():
                 values = scores.get_scores_of_included_clients(kind)
                 if (known := members & ~np.isnan(values)).any():
                     weights = None if self.weights is None else self.weights[known]
@@ -158,9 +160,9 @@ class ClientEvaluation:
             for key in GROUPS_BY_MODEL_KIND[kind]:
                 if len(group_scores := values[groups[key] & ~np.isnan(values)]):
                     metrics[f"{prefix}_{key}"] = float(group_scores.mean())
-            for lengths, mean in (
-                average_scores_by_rounds_absent(counted, scores.rounds_absent).items() if kind != "client" else ()
-            ):
+            if kind == "client":
+                continue
+            for lengths, mean in average_scores_by_rounds_absent(counted, scores.rounds_absent).items():
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
         return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._separately_reported_client_groups}
@@ -186,11 +188,21 @@ class ClientEvaluation:
     @property
     def _evaluated_model_kinds(self) -> tuple[str, ...]:
         personal = self.has_personal_models or self.evaluator.fine_tuning is not None
-        return ("client", *["personal"] * personal, *["last_seen"] * self.evaluates_last_trained)
+        kinds = ["client"]
+        if personal:
+            kinds.append("personal")
+        if self.evaluates_last_trained:
+            kinds.append("last_seen")
+        return tuple(kinds)
 
     @property
     def _separately_reported_client_groups(self) -> tuple[str, ...]:
-        return (*["never_seen"] * (len(self._evaluated_model_kinds) > 1), *["held_out"] * bool(self.is_held_out.any()))
+        subsets = []
+        if len(self._evaluated_model_kinds) > 1:
+            subsets.append("never_seen")
+        if self.is_held_out.any():
+            subsets.append("held_out")
+        return tuple(subsets)
 
     @property
     def metric_names(self) -> tuple[str, ...]:

@@ -19,8 +19,12 @@ from fedsim.system.process_resources import count_usable_cores
 
 EVALUATION_FLOPS = 4e10
 """The operations per second of one core, as assumed until an evaluation has been timed."""
-CALL_S, CALL_PER_HOST_S, SENT_BYTES_PER_S = 0.002, 0.0005, 1e9
-"""What it costs to send a model to the hosts and to collect their results."""
+
+# What it costs to send a model to the hosts and to collect their results.
+CALL_S = 0.002
+CALL_PER_HOST_S = 0.0005
+SENT_BYTES_PER_S = 1e9
+
 TRAINING_TO_FORWARD_RATIO = 3
 """Training on an example costs about as much as this many forward passes."""
 

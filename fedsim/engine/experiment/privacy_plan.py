@@ -125,18 +125,20 @@ def check_model_is_private(experiment: Experiment) -> None:
     if privacy is None:
         return
     # A scenario that was changed in Python has not been validated again.
-    for path, message in check_epsilon_is_valid(vars(scenario)):
+    if problem := next(check_epsilon_is_valid(vars(scenario)), None):
+        path, message = problem
         raise ScenarioError(f"{'.'.join(path)}: {message}")
     _ = experiment.aggregation_steps  # This rejects a default `count_noise` that is too small.
     _ = experiment.privacy_ledger  # This rejects an accountant that is not installed.
     trainer = experiment.trainer
     is_frozen = scenario.model.buffer_mode == "frozen"
-    for name, layer in trainer.module.named_modules() if privacy.kind == "dp_sgd" else ():
-        if isinstance(layer, torch_private.BatchNorm) and not (is_frozen and layer.track_running_stats):
-            raise ScenarioError(
-                f"model.buffers: the layer {name} mixes a batch's examples, so dp_sgd cannot clip each one; use group "
-                "or layer normalization, or running statistics with `buffers: frozen`"
-            )
+    if privacy.kind == "dp_sgd":
+        for name, layer in trainer.module.named_modules():
+            if isinstance(layer, torch_private.BatchNorm) and not (is_frozen and layer.track_running_stats):
+                raise ScenarioError(
+                    f"model.buffers: the layer {name} mixes a batch's examples, so dp_sgd cannot clip each one; use "
+                    "group or layer normalization, or running statistics with `buffers: frozen`"
+                )
     if privacy.delta is not None and trainer.segments.full_layout.buffers.num_writable_elements:
         text = "the model's buffers would hold statistics of the data without noise; set `buffers: frozen`"
         raise ScenarioError(f"model.buffers: {text}; {WITHOUT_DELTA}")

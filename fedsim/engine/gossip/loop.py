@@ -116,7 +116,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         size = account.layout.size
         vectors = 2 if settings.tracks_gradients else 1
         moments = MOMENT_BYTES * len(self._tensors.names) * settings.restores_variance
-        weight = WEIGHT_BYTES * (read_option(self.strategy.rule, "balance") == "intervals")
+        weight = WEIGHT_BYTES if read_option(self.strategy.rule, "balance") == "intervals" else 0
         return MessageSizes(
             whole=vectors * VALUE_BYTES * size,
             compressed=vectors * int(account.count_compressed_bytes(np.array([size]))[0]),

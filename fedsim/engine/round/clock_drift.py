@@ -17,8 +17,10 @@ log = logging.getLogger("fedsim")
 
 MIN_ROUNDS = 10
 """The rounds over which the durations are averaged, unless the run is shorter."""
-SLOWEST, FASTEST = 1.25, 0.5
-"""The tolerated durations of a round, as multiples of `round_s`. A server may well idle between rounds."""
+
+# The tolerated durations of a round, as multiples of `round_s`. A server may well idle between rounds.
+SLOWEST = 1.25
+FASTEST = 0.5
 
 
 @dataclass

@@ -102,10 +102,11 @@ class EarlyStopping:
                 return f"{stop.metric} has reached {self.latest_value:g}, the target is {stop.target:g}"
         if stop.patience is not None and self.values_since_best >= stop.patience:
             return f"{stop.metric} has not improved on {self.best_value:g} in {self.values_since_best} evaluations"
-        for check_round, value in stop.worse_than or () if stop.metric is not None else ():
-            worse = self.latest_value < value if higher_is_better(str(stop.metric)) else self.latest_value > value
-            if check_round == round and worse:
-                return f"{stop.metric} is {self.latest_value:g} in round {round}, worse than {value:g}"
+        if stop.metric is not None:
+            for check_round, value in stop.worse_than or ():
+                worse = self.latest_value < value if higher_is_better(str(stop.metric)) else self.latest_value > value
+                if check_round == round and worse:
+                    return f"{stop.metric} is {self.latest_value:g} in round {round}, worse than {value:g}"
         if stop.max_virtual_s is not None and self.virtual_s >= stop.max_virtual_s:
             return f"the simulated time is {self.virtual_s:g} s, stop.max_virtual_s is {stop.max_virtual_s:g}"
         if stop.max_bytes is not None and self.sent_bytes >= stop.max_bytes:

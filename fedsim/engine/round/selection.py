@@ -139,11 +139,12 @@ class RunSelection(RoundFeature):
         available = self._round.available
         selected, replied = (np.intersect1d(ids, available) for ids in (attendance.scheduled, outcome.cohort.clients))
         reports = read_reports(outcome.replies, self._selector.reports, replied) if self._selector.reports else {}
-        for name in (name for name, values in reports.items() if np.isnan(values).any()):
-            raise ScenarioError(
-                f"participation.select.how: needs each client's {name}, but the training code reports none; "
-                "report it, or choose another selector"
-            )
+        for name, values in reports.items():
+            if np.isnan(values).any():
+                raise ScenarioError(
+                    f"participation.select.how: needs each client's {name}, but the training code reports none; "
+                    "report it, or choose another selector"
+                )
         after = run_observe(self._selector, state.selector, self._round, Feedback(selected, replied, reports))
         holder.selection = SelectionState(after, self._append_to_log(len(state.cohorts), attendance.scheduled))
 

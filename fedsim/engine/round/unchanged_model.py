@@ -25,8 +25,12 @@ log = logging.getLogger("fedsim")
 
 LONG_PAUSE = 10
 """A shorter pause is reported only if it ends the run."""
-EMPTY, ZERO_RATE, WITHHELD, TOO_SMALL = "empty", "zero rate", "withheld", "too small"
-"""The causes: nobody took part, a learning rate is 0, the rule made no update, or the step rounds to nothing."""
+
+# The causes: nobody took part, a learning rate is 0, the rule made no update, or the step rounds to nothing.
+EMPTY = "empty"
+ZERO_RATE = "zero rate"
+WITHHELD = "withheld"
+TOO_SMALL = "too small"
 
 
 def find_server_pause(

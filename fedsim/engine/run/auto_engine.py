@@ -34,12 +34,18 @@ CORE_FLOPS = 5e9
 """The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
 NATIVE_FLOPS = 4e10
 """The same for the native kernel."""
-PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
-"""The start-up time and speed for a pretrained model, whose hosts import transformers and whose matrices are large."""
+
+# The start-up time and speed for a pretrained model, whose hosts import transformers and whose matrices are large.
+PRETRAINED_START_S = 15.0
+PRETRAINED_FLOPS = 5e10
+
 MEMORY_BYTES_PER_S = 5e9
 """About how fast one core reads or writes vectors outside its cache."""
-CLIENT_BYTES, STORED_VECTOR_BYTES, REPLY_BYTES = 16, 16, 8
-"""The memory traffic per parameter: for a client's update, for each vector that it stores, and for passing on a sum."""
+
+# The memory traffic per parameter: for a client's update, for each vector that it stores, and for passing on a sum.
+CLIENT_BYTES = 16
+STORED_VECTOR_BYTES = 16
+REPLY_BYTES = 8
 
 
 def choose_engine(
@@ -67,7 +73,12 @@ def choose_engine(
             f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread",
         )
     if hosts == 1:
-        only = unit if units == 1 else "host" if asked.hosts == 1 else "client per round"
+        if units == 1:
+            only = unit
+        elif asked.hosts == 1:
+            only = "host"
+        else:
+            only = "client per round"
         return serial, f"serial: there is only one {only}, so more processes would not help"
     if on_gpu:
         return processes, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"

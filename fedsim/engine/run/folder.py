@@ -47,11 +47,12 @@ def check_out_folder(out: str | Path, *, overwrite: bool, inputs: Sequence[Hashe
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     is_used = path.is_dir() and any(path.iterdir())
-    for file in inputs if is_used else ():
-        if is_run_output(Path(file.path), path):
-            raise ScenarioError(
-                f"{file}: is an input of the run, and --overwrite would delete it; choose another --out"
-            )
+    if is_used:
+        for file in inputs:
+            if is_run_output(Path(file.path), path):
+                raise ScenarioError(
+                    f"{file}: is an input of the run, and --overwrite would delete it; choose another --out"
+                )
     if is_used and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     if is_used and not has_scenario(path) and not was_cut_off_at_start(path):

@@ -13,8 +13,10 @@ from fedsim.core.aggregation_requests import Vector
 from fedsim.engine.experiment import Experiment
 from fedsim.system.process_resources import count_usable_cores, read_free_ram
 
-MIN_HOST_BYTES, TYPICAL_HOST_BYTES = 50 << 20, 400 << 20
-"""The least and the typical memory of a worker process, without its copies of the model."""
+# The least and the typical memory of a worker process, without its copies of the model.
+MIN_HOST_BYTES = 50 << 20
+TYPICAL_HOST_BYTES = 400 << 20
+
 MODEL_COPIES_PER_HOST = 20
 """About how many float32 copies of the model a host holds: in training, as waiting updates, and as sums."""
 

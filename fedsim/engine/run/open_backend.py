@@ -240,7 +240,8 @@ def _open_ray_backend(
             hosts = placement.hosts
             plan = replace(plan, gpu_share=placement.memory_fraction)
         is_elastic = engine.hosts == "auto" or (engine.hosts is None and placement is not None)
-        create = RayGrid if local else partial(ClusterGrid, max_hosts=max_hosts if is_elastic else None)
+        elastic_limit = max_hosts if is_elastic else None
+        create = RayGrid if local else partial(ClusterGrid, max_hosts=elastic_limit)
         grid = create(
             plan,
             experiment.data,

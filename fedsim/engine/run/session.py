@@ -192,9 +192,10 @@ class RunSession:
             self._notice(describe_branch(branch), kind="branch", round=branch.round)
         for item in list_plugins_without_source_file(self.scenario):
             self._notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
-        for line in self.outputs.warm_start.warnings if self.outputs.warm_start else ():
-            log.warning("%s", line)
-            self._notice(line, kind=WARM_START)
+        if self.outputs.warm_start:
+            for line in self.outputs.warm_start.warnings:
+                log.warning("%s", line)
+                self._notice(line, kind=WARM_START)
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in find_target_warnings(data):
@@ -468,11 +469,9 @@ class RunSession:
             self._notice(f"{ROUNDS_FILE} was removed or replaced; it was written again", kind="folder", round=round)
 
     def _notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
-        now = (
-            round
-            if round is not None
-            else (self.completed_rounds + 1 if self.loop and self.loop.is_training_state_loaded else 0)
-        )
+        now = round
+        if now is None:
+            now = self.completed_rounds + 1 if self.loop and self.loop.is_training_state_loaded else 0
         self.num_notices += 1
         self.recorder.emit(
             Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.num_notices)
@@ -514,7 +513,9 @@ class RunSession:
         now = describe_machine(self.device, self.scenario)
         stored = self.restored_checkpoint.manifest.versions if self.restored_checkpoint else {}
         before = reproducible_numerics.update_fingerprint(stored, now)
-        for name in names if before else ():
+        if not before:
+            return
+        for name in names:
             if before.get(name) != now.get(name):
                 was = before.get(name, "unknown")
                 value = now.get(name, "unknown")
@@ -543,7 +544,9 @@ class RunSession:
         if self.results is not None:
             self.folder.write_params(self.results[0])
             write_model_files(self.experiment, self.results[0], self.folder.path)
-        for feature in self.loop.features if self.loop and self.loop.is_training_state_loaded else ():
+        if not self.loop or not self.loop.is_training_state_loaded:
+            return
+        for feature in self.loop.features:
             if isinstance(feature, RunSelection):
                 feature.save_cohorts(self.folder.path / COHORTS_FILE)
 

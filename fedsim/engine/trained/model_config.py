@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from fedsim.core import ScenarioError
+from fedsim.core.errors import raise_first_problem
 from fedsim.models import Model
 from fedsim.models.config import NeuralNetwork
 from fedsim.models.huggingface import HuggingFace
@@ -51,8 +52,7 @@ def load_model_config(
     if isinstance(config, NeuralNetwork) and config.initial_weights_source and not lacks_weights:
         config = replace(config, init="module")
     if isinstance(config, HuggingFace):
-        for key, problem in (*config.find_problems(), *config.find_problems_in(str(home))):
-            raise ScenarioError(f"model.{key}: {problem}")
+        raise_first_problem("model", (*config.find_problems(), *config.find_problems_in(str(home))))
     return config.resolve_files(str(home))
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from fedsim.metrics.metric import CHART, DETAIL, RESULT, Facts, Metric, define_multi_valued_metric
 
-GRAPH_SENDERS, GRAPH_RECEIVERS = "graph_senders", "graph_receivers"
-"""The vectors in which an evaluation records the edges of its round's graph."""
+# The vectors in which an evaluation records the edges of its round's graph.
+GRAPH_SENDERS = "graph_senders"
+GRAPH_RECEIVERS = "graph_receivers"
+
 MAX_DRAWN_CLIENTS = 200
 """The graph of a run with more clients is not recorded."""
 ISOLATED_FRACTION = "isolated_fraction"

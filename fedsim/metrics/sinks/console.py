@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.core.wording import pluralize
 from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
@@ -157,9 +158,10 @@ class ConsoleSink(Sink):
                 continue
             if name in values and name not in parts and is_shown(metric, "progress"):
                 parts[name] = f"{metric.display_name} {values[name]:{forms.get(name, '<8.4g')}}"
-        for name in values if self.is_global_model_untrained else ():
-            if name.startswith("personal_") and name.endswith("_mean"):
-                parts["personal"] = f"{get_display_name(name)} {values[name]:.4g}"
+        if self.is_global_model_untrained:
+            for name in values:
+                if name.startswith("personal_") and name.endswith("_mean"):
+                    parts["personal"] = f"{get_display_name(name)} {values[name]:.4g}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
@@ -195,7 +197,11 @@ class ConsoleSink(Sink):
             self._client_notices += 1
             if self._client_notices > MAX_CLIENT_NOTICES:
                 return
-        subject = f" client {event.client}" if event.client is not None else f" {event.host}" if event.host else ""
+        subject = ""
+        if event.client is not None:
+            subject = f" client {event.client}"
+        elif event.host:
+            subject = f" {event.host}"
         last_line = event.text.strip().splitlines()[-1:] or [""]
         self._print_line(f"round {event.round}:{subject} {event.kind}: {last_line[0]}", "yellow")
         if self._client_notices == MAX_CLIENT_NOTICES and event.client is not None:
@@ -221,8 +227,8 @@ class ConsoleSink(Sink):
 
 def format_run_start_line(event: RunStarted) -> str:
     """Return the one-line description that is printed when a run starts."""
-    clients = f"{event.num_clients} client{'s' * (event.num_clients != 1)}"
-    rounds = f"{event.rounds} round{'s' * (event.rounds != 1)}"
+    clients = f"{event.num_clients} {pluralize('client', event.num_clients)}"
+    rounds = f"{event.rounds} {pluralize('round', event.rounds)}"
     return f"{event.name}: {event.strategy}, {clients}, {rounds}, seed {event.seed}".replace("\n", " ")
 
 
@@ -235,7 +241,7 @@ def format_run_result(
     """
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
     rounds = end.summary.get("rounds", "?")
-    lines = [f"{end.status} after {rounds} round{'s' * (rounds != 1)}{took}"]
+    lines = [f"{end.status} after {rounds} {pluralize('round', rounds)}{took}"]
     final = _select_numeric_metrics(end.summary.get("final", {}))
     detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}

@@ -54,7 +54,7 @@ class ClientAdapters(ClientHooks):
 
     def check_setup(self, setup: ClientSetup) -> None:
         """Check that there is one rank per client."""
-        for problem in self.lora.check_number_of_ranks(setup.data.num_clients):
+        if problem := next(iter(self.lora.check_number_of_ranks(setup.data.num_clients)), None):
             raise ScenarioError(f"model.lora.client_ranks: {problem}")
 
     def mask_parameters(self, setup: ClientSetup, round: int, clients: Ids) -> rng.Mask | None:

@@ -86,7 +86,9 @@ def mark_constant_buffers(module: nn.Module, mode: str, x: Tensor) -> None:
 def set_training_mode(module: nn.Module, mode: str) -> None:
     """Put a module into training mode. With `model.buffers: frozen`, normalization layers stay in evaluation mode."""
     module.train()
-    for part in find_norm_layers_with_running_stats(module) if mode == "frozen" else ():
+    if mode != "frozen":
+        return
+    for part in find_norm_layers_with_running_stats(module):
         part.eval()
 
 

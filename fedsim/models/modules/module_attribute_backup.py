@@ -60,14 +60,13 @@ class ModuleAttributeSnapshot:
 
     def _copy_attributes(self, attributes: dict[str, Any]) -> dict[str, Any]:
         digests = self._hash_mutable_attributes(attributes)
-        return {
-            name: copy.copy(value)
-            if name in BUILTIN_MODULE_ATTRIBUTES
-            else self._copy_attribute_value(value)
-            if name in digests
-            else value
-            for name, value in attributes.items()
-        }
+        copies = dict(attributes)
+        for name, value in attributes.items():
+            if name in BUILTIN_MODULE_ATTRIBUTES:
+                copies[name] = copy.copy(value)
+            elif name in digests:
+                copies[name] = self._copy_attribute_value(value)
+        return copies
 
     def _copy_attribute_value(self, value: Any) -> Any:
         try:

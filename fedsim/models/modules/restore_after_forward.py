@@ -45,7 +45,8 @@ def are_tensors_equal(one: Tensor, other: Tensor) -> bool:
     if (one.shape, one.dtype, one.layout) != (other.shape, other.dtype, other.layout):
         return False
     if one.layout != torch.strided:
-        one, other = one.to_sparse_coo().coalesce(), other.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
+        one = one.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
+        other = other.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
         return are_tensors_equal(one.indices(), other.indices()) and are_tensors_equal(one.values(), other.values())
     return bool(((one == other) | ((one != one) & (other != other))).all())
 

@@ -93,7 +93,7 @@ def find_model_files(
     if not is_local_model_folder(path, folder):
         return _download_from_hub(path, revision, with_code, for_images)
     directory = resolve_path(path, folder).absolute()
-    for problem in check_model_folder(directory):
+    if problem := next(check_model_folder(directory), None):
         raise ScenarioError(f"model.path: {problem}")
     return ModelFiles(directory)
 
@@ -116,7 +116,7 @@ def _download_from_hub(name: str, revision: str | None, with_code: bool, for_ima
                 break
     except Exception as error:  # The client raises errors of its own, of its HTTP library and of the system.
         directory = _find_cached_snapshot(name, revision, settings, error)
-    for problem in check_model_folder(directory):
+    if problem := next(check_model_folder(directory), None):
         raise ScenarioError(f"model.path: {name} is not a model of the transformers library: {problem}")
     if not for_images and not (directory / "tokenizer.json").is_file():
         settings += VOCABULARY_PATTERNS

@@ -149,7 +149,9 @@ class AsyncServerStepCursor:
         if number < self._step.number:
             self._restart_schedule()
         while self._step.number < number:
-            self.previous_step_time_s, self._step = self._step.time_s, next(self._steps)
+            following = next(self._steps)
+            self.previous_step_time_s = self._step.time_s
+            self._step = following
             self.in_flight.update((job.number, job) for job in self._step.dispatched if not job.loss)
             for job in (*self._step.arrived, *self._step.dropped):
                 self.in_flight.pop(job.number, None)

@@ -156,8 +156,9 @@ class _AsyncServerSimulation:
                     self._failures.clear()
                     if self._server.refill == "arrival":
                         self._mark_client_idle_after_job(job)
-            for job in arrived if self._server.refill == "step" else ():
-                self._mark_client_idle_after_job(job)
+            if self._server.refill == "step":
+                for job in arrived:
+                    self._mark_client_idle_after_job(job)
             self._version += 1
             yield ServerStep(self._version, self._now, tuple(self._dispatched), tuple(arrived), tuple(dropped))
             self._dispatched = []

@@ -11,8 +11,9 @@ from typing import Annotated, Any
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
+from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.errors import raise_first_problem
 from fedsim.core.rng import derive_rng_key, draw_uniforms
 from fedsim.participation import periodicity
 
@@ -84,8 +85,7 @@ class Modulation(ABC):
         ------
         ScenarioError : the participation probabilities are needed but unknown, or a client could never take part.
         """
-        for key, message in self.find_probability_problems(process.probabilities):
-            raise ScenarioError(f"participation.{key}: {message}")
+        raise_first_problem("participation", self.find_probability_problems(process.probabilities))
         return TimeVaryingParticipation(world.seed, process, self)
 
 

@@ -14,6 +14,7 @@ from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.errors import raise_first_problem
 from fedsim.participation.config import Participation
 from fedsim.participation.schedules.file import SavedSchedule, read_schedule
 
@@ -71,8 +72,7 @@ class Schedule(Participation):
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:
         """Build the process that replays the listed participants or the schedule file."""
-        for key, message in self._check_known_probabilities(world):
-            raise ScenarioError(f"participation.{key}: {message}")
+        raise_first_problem("participation", self._check_known_probabilities(world))
         known = None if self.known_probabilities is None else np.array(self.known_probabilities, np.float64)
         if self.file is not None and self.cohorts is None:
             saved, problem = self._read_schedule_file(world)
@@ -96,9 +96,9 @@ class Schedule(Participation):
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) if a fixed participation schedule names unknown clients or has an invalid file."""
         for index, cohort in enumerate(self.cohorts or ()):
-            for client in sorted({c for c in cohort if not 0 <= c < world.num_clients})[:1]:
+            if unknown := [c for c in cohort if not 0 <= c < world.num_clients]:
                 allowed = f"clients are numbered 0 to {world.num_clients - 1}"
-                yield f"cohorts.{index}", f"client {client} does not exist ({allowed})"
+                yield f"cohorts.{index}", f"client {min(unknown)} does not exist ({allowed})"
         if self.file is not None:
             _, problem = self._read_schedule_file(world)
             yield from (("file", line) for line in (problem or "").splitlines())

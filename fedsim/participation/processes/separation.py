@@ -68,7 +68,8 @@ class MinParticipationGapProcess:
         now = self._round + 1
         available = self.inner.cohort(now)
         eligible = available[now - self._last[available] >= self.rounds]
-        self._round, self._cohort = now, sample_clients(eligible, self.size, self.seed, "participation.separation", now)
+        self._cohort = sample_clients(eligible, self.size, self.seed, "participation.separation", now)
+        self._round = now
         self._last[self._cohort] = now
 
     @property

@@ -15,6 +15,7 @@ from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, get_cache_folder, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.errors import raise_first_problem
 from fedsim.core.rng import create_generator
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import GroupEnvironment
@@ -101,8 +102,7 @@ class Trace(Participation):
         """Read the log and build its process. Raise ScenarioError with the line of each invalid row."""
         from fedsim.participation.traces.assignment import deal_devices, match_devices
 
-        for key, message in Trace.find_problems(self):
-            raise ScenarioError(f"participation.{key}: {message}")
+        raise_first_problem("participation", Trace.find_problems(self))
         log = open_log(self, world.folder, None if self.assign == "random" else world)
         begin_s, end_s = _choose_stretch(self, log)
         sessions = log.sessions
@@ -158,7 +158,10 @@ class Trace(Participation):
         except ScenarioError as error:
             for line in str(error).splitlines():
                 key, _, message = line.removeprefix("participation.").partition(": ")
-                yield (key, message) if key in _LOG_KEYS else ("dataset" if self.dataset else "file", line)
+                if key in _LOG_KEYS:
+                    yield key, message
+                else:
+                    yield "dataset" if self.dataset else "file", line
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
@@ -193,8 +196,9 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         remedy = f"`fedsim data get {trace.dataset}` fetches it into {path.parent}"
         raise ScenarioError(f"participation.dataset: {trace.dataset} has not been downloaded; {remedy}")
     if fedscale.is_pickled(path):
-        for key in (key for key in _TABLE_KEYS if read_option(trace, key)):
-            raise ScenarioError(f"participation.{key}: applies to a table, and not to FedScale's file; remove it")
+        for key in _TABLE_KEYS:
+            if read_option(trace, key):
+                raise ScenarioError(f"participation.{key}: applies to a table, and not to FedScale's file; remove it")
         return fedscale.read_log(path, world, trace.client_ids)
     format = LogFormat(
         columns=trace.columns or LogColumns(),

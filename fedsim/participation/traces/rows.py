@@ -121,8 +121,9 @@ class _Reader:
                 not roles.keys() & {"end", "state"} and not format.timeout_s
             ),
         }
-        for fault in (fault for fault, holds in faults.items() if holds):
-            raise ReadError(cells.path, fault, cells.header_line)
+        for fault, holds in faults.items():
+            if holds:
+                raise ReadError(cells.path, fault, cells.header_line)
         # A short row is fine if only ignored columns are missing.
         width = len(cells.names)
         needed = max(roles.values())
@@ -143,10 +144,13 @@ class _Reader:
 
     def _read_states(self) -> Mask:
         if "state" not in self.roles:
-            for index in find_usual_columns(self.cells.names, "state") if self.is_plain else ():
-                name = self.cells.names[index]
-                remedy = f"set `columns: {{state: {name}}}` to use it"
-                self.doubts.append(f"the column {name} is ignored, so every row of the trace means online; {remedy}")
+            if self.is_plain:
+                for index in find_usual_columns(self.cells.names, "state"):
+                    name = self.cells.names[index]
+                    remedy = f"set `columns: {{state: {name}}}` to use it"
+                    self.doubts.append(
+                        f"the column {name} is ignored, so every row of the trace means online; {remedy}"
+                    )
             return np.ones(len(self.cells.lines), bool)
         written, codes = self.cells.require_values(self.roles["state"]).factorize()
         states = list(map(_fold_state, written))
@@ -186,7 +190,9 @@ class _Reader:
             )
         except TimeError as error:
             column, row = divmod(error.row or 0, len(devices))
-            hint = "; if that row is a header, give `columns` its names" * bool(cells.lines[row] == cells.header_line)
+            hint = ""
+            if cells.lines[row] == cells.header_line:
+                hint = "; if that row is a header, give `columns` its names"
             problem = Problem(str(cells.path), int(cells.lines[row]), 1, cells.names[indices[column]], f"{error}{hint}")
             raise ScenarioError([*self.problems, problem]) from None
         if times.warning:

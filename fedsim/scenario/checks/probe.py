@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import is_dataclass
 from typing import Any
 
@@ -24,7 +24,11 @@ def iterate_nested_participation_configs(config: Any) -> Iterator[Participation]
     """Yield a participation config and all participation configs nested in it."""
     if isinstance(config, Participation):
         yield config
-    inner = config if isinstance(config, list | tuple) else vars(config).values() if is_dataclass(config) else ()
+    inner: Iterable[object] = ()
+    if isinstance(config, list | tuple):
+        inner = config
+    elif is_dataclass(config):
+        inner = vars(config).values()
     for value in inner:
         yield from iterate_nested_participation_configs(value)
 

@@ -37,7 +37,9 @@ def check_async_schedule_covers_all_rounds(server: Any, rounds: int) -> ProblemI
 @register_check(BUFFERED_TRIGGER)
 def check_async_faults(server: Any, faults: Faults | None) -> ProblemIterator:
     """Reject injected faults that lose every update."""
-    for kind in ("crash", "message_loss") if faults is not None and server.simulates_update_arrival_times else ():
+    if faults is None or not server.simulates_update_arrival_times:
+        return
+    for kind in ("crash", "message_loss"):
         if getattr(faults, kind) == 1:
             yield ("faults", kind), "every update is lost, so the server's buffer can never fill"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from fedsim.analysis.cards.records import RECORDS_FILE, RecordKey, RunRecord, append_record, read_records
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES, RunResult
 from fedsim.core import ScenarioError
-from fedsim.core.wording import count_noun
+from fedsim.core.wording import count_noun, pluralize
 from fedsim.metrics.doubts import REMEMBERED
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import get_section
@@ -129,7 +129,7 @@ class CardJournal:
         rounds = sum(run.scenario.rounds for run in missing)
         self.progress = Progress(self.report, rounds)
         cores = max(1, min(cores, len(missing)))
-        expected = f"about {format_duration(rounds * round_s / cores)} on {cores} core{'s' * (cores > 1)}"
+        expected = f"about {format_duration(rounds * round_s / cores)} on {cores} {pluralize('core', cores)}"
         self.report(f"expected time: {expected}, to train {len(missing)} of {count_noun(len(runs), 'run')}")
         if missing:
             self.report("that is the card's average; a slower method or machine can take several times as long")

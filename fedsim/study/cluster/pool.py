@@ -215,7 +215,9 @@ class WorkerPool:
 
     def _welcome_workers(self) -> None:
         starting = {worker.started: worker for worker in self.workers if worker.machine is None}
-        for call in self.ray.wait(list(starting), num_returns=len(starting), timeout=0)[0] if starting else ():
+        if not starting:
+            return
+        for call in self.ray.wait(list(starting), num_returns=len(starting), timeout=0)[0]:
             try:
                 machine: Machine = self.ray.get(call)
             except self.ray.exceptions.RayError as error:

@@ -101,7 +101,9 @@ def _test_devices(report: Report, site: Site, machines: Mapping[str, Machine], d
     kinds: dict[tuple[str | None, Hashable], dict[str, Machine]] = {}
     for name, machine in machines.items():
         kinds.setdefault((None, machine.processor_kind), {})[name] = machine
-        for gpu in machine.gpus if device != "cpu" else ():
+        if device == "cpu":
+            continue
+        for gpu in machine.gpus:
             kinds.setdefault((gpu, None), {})[name] = machine
     # Counted before the trials, because Ray is slow to list the GPU of a finished trial as free.
     engines = {name: site.list_engines(name) for name in ("cpu", "cuda")}

@@ -12,6 +12,7 @@ from enum import StrEnum
 from textwrap import fill
 
 from fedsim.core import FedsimError
+from fedsim.core.wording import pluralize
 
 WIDTH = 110
 _SECRET_NAME = re.compile(r"TOKEN|SECRET|PASSW|CREDENTIAL|KEY", re.IGNORECASE)
@@ -56,7 +57,7 @@ class Report:
     def end(self) -> None:
         """Write the totals."""
         passed, warned, failed = (self.counts[outcome] for outcome in Outcome)
-        self.write(f"\n{passed} passed, {failed} failed, {warned} warning{'s' * (warned != 1)}")
+        self.write(f"\n{passed} passed, {failed} failed, {warned} {pluralize('warning', warned)}")
 
     def _write_row(self, name: str, text: str) -> None:
         start = f"  {name:16} "

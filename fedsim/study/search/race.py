@@ -28,8 +28,10 @@ from fedsim.study.search.pattern import (
     take_new,
 )
 
-CHANCE, WEAK = 0.05, 0.2
-"""Progress below the first is noise. Below the second, a peak may be noise too."""
+# Progress below the first is noise. Below the second, a peak may be noise too.
+CHANCE = 0.05
+WEAK = 0.2
+
 PLATEAU = 0.8
 """The walk goes on to smaller rates while they keep this share of the best gain."""
 REACH = COARSE**4

@@ -413,7 +413,9 @@ def _reject_untunable_keys(
             if all(lacking):
                 holders = (_get_by_dotted_key(scenario, section) for scenario in scenarios.values())
                 known = {name for config in holders if is_dataclass(config) for name in _list_config_keys(config)}
-                hint = did_you_mean(last, known) or f"; choose from {', '.join(sorted(known - {'name'}))}" * bool(known)
+                hint = did_you_mean(last, known)
+                if known and not hint:
+                    hint = f"; choose from {', '.join(sorted(known - {'name'}))}"
                 problems.append(f"{option}: none of the methods has such an option{hint}")
             else:
                 problems.append(f"{option}: every strategy with this option sets it explicitly; remove it there")

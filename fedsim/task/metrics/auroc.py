@@ -55,7 +55,8 @@ class Auroc(TaskMetric):
         if output.ndim > y.ndim:
             # Apply softmax, because the logits of different examples are not comparable.
             powers = np.exp(output - output.max(axis=1, keepdims=True))
-            output, y = powers / powers.sum(axis=1, keepdims=True), y[:, None] == np.arange(output.shape[1])
+            y = y[:, None] == np.arange(output.shape[1])
+            output = powers / powers.sum(axis=1, keepdims=True)
         areas = []
         for scores, labels in zip(output.T, y.T, strict=True):
             known = labels != IGNORE_INDEX

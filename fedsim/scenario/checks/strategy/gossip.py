@@ -48,7 +48,9 @@ def check_compressed_gossip(strategy: Any, uplink: Any) -> ProblemIterator:
         yield ("strategy", "asynchronous"), f"{text}; remove this key or `uplink`"
     from fedsim.strategies.gossip import list_mean_changes
 
-    for key, remedy in () if isinstance(uplink, NoCompression) else list_mean_changes(strategy):
+    if isinstance(uplink, NoCompression):
+        return
+    for key, remedy in list_mean_changes(strategy):
         text = "does not keep the mean of all models, on which compressed gossip relies"
         yield ("strategy", key), f"{text}; {remedy}, or remove `uplink`"
 

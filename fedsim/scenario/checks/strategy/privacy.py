@@ -102,7 +102,8 @@ def explain_withheld_epsilon(scenario: Any) -> str | None:
     """Return why a scenario that is accepted with `dp_delta` reports no epsilon, or None if it reports one."""
     if getattr(scenario.strategy, "dp_delta", None) is None:
         return None
-    for path, reason in find_invalid_parts(vars(scenario), "central"):
+    if invalid := next(find_invalid_parts(vars(scenario), "central"), None):
+        path, reason = invalid
         return f"of {'.'.join(path)}: {reason}"
     # An earlier release accepted such a run, so it can be resumed.
     settings = scenario.strategy, scenario.effective_participation, scenario.client, scenario.model
