@@ -220,7 +220,8 @@ class RunList:
             keys = keys[: 1 + MAX_SETTING_COLUMNS]
             if self._view.by:
                 keys.append("seed")
-            keys += ["study"] * (len({*self._studies.values()}) > 1)
+            if len({*self._studies.values()}) > 1:
+                keys.append("study")
         # A metric on the progress line, such as epsilon, is too important to leave out.
         headlines = select_metrics(table_metrics, "progress", self._metric_sources.define)
         metrics = list(table_metrics)
@@ -251,7 +252,7 @@ class RunList:
         return {
             "label": self._name_row(runs),
             "name": names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more",
-            "title": runs[0].title + f" and {len(names) - 1} more" * (len(names) > 1),
+            "title": f"{runs[0].title} and {len(names) - 1} more" if len(names) > 1 else runs[0].title,
             "runs": [
                 {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
                 for run in sorted(runs, key=lambda run: run.seed)
@@ -297,7 +298,11 @@ class RunList:
         for number, runs in enumerate(picked or self._page[:DEFAULT_CURVES], 1):
             name = self._name_row(runs)
             rows[f"{name} #{number}" if name in rows else name] = sorted(runs, key=lambda run: run.seed)
-        notes = ["selected rows"] if picked else [f"first {len(rows)} rows"] * (len(rows) < len(self._rows))
+        notes = []
+        if picked:
+            notes.append("selected rows")
+        elif len(rows) < len(self._rows):
+            notes.append(f"first {len(rows)} rows")
         if any(len(runs) > MAX_COMPARED_RUNS for runs in rows.values()):
             notes.append(f"{MAX_COMPARED_RUNS} runs each")
         rows = {name: runs[:MAX_COMPARED_RUNS] for name, runs in rows.items()}

@@ -25,7 +25,12 @@ def chart_participation(store: Store, runs: Mapping[str, RunRow]) -> list[Pictur
         if grid["share"] and grid not in grids.values() and len(grids) < MAX_HEAT_MAPS:
             grids[name] = grid
     return [
-        HeatMap("Participation" + f": {name}" * (len(grids) > 1), np.array(g["share"]), g["rounds"], g["clients"])
+        HeatMap(
+            f"Participation: {name}" if len(grids) > 1 else "Participation",
+            np.array(g["share"]),
+            g["rounds"],
+            g["clients"],
+        )
         for name, g in grids.items()
     ]
 

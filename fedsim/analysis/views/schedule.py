@@ -107,7 +107,7 @@ def _trace(series: Mapping[str, Vector | Counts]) -> Iterator[Line]:
         starts = np.linspace(0, len(values), min(len(values), MAX_POINTS) + 1).astype(int)[:-1]
         rounds, (means,) = downsample_by_mean(1 + np.arange(len(values)), values[None].astype(float), MAX_POINTS)
         band = np.minimum.reduceat(values, starts), np.maximum.reduceat(values, starts)
-        yield Line(rounds, means, label + ", mean and range" * (len(values) > MAX_POINTS), style, band=band)
+        yield Line(rounds, means, f"{label}, mean and range" if len(values) > MAX_POINTS else label, style, band=band)
 
 
 def _plot_histogram(title: str, quantity: str, counted: str, counts: Ids, first: int = 0) -> Plot:
@@ -168,7 +168,9 @@ def _plot_labels(label_counts: Counts, rates: Vector) -> Plot:
     shown = np.sort(np.argsort(-np.abs(sampled - overall))[:MAX_LABELS])
     breaks = ["\n\n" if len(shown) > 12 and k % 2 else "\n" for k in range(len(shown))]
     names = [f"{k}{gap}{correlations[k]:+.2f}".removesuffix("+nan") for k, gap in zip(shown, breaks, strict=True)]
-    title = "Labels" + f" ({len(shown)} of {len(overall)} that differ most)" * (len(shown) < len(overall))
+    title = "Labels"
+    if len(shown) < len(overall):
+        title += f" ({len(shown)} of {len(overall)} that differ most)"
     remark = (
         "; all clients take part equally"
         if np.isnan(correlations).all()
@@ -198,7 +200,7 @@ def _plot_jobs(stats: UpdateArrivalStatistics) -> Plot:
             shades = None if fate else [staleness[job.number] for job in own]
             marks.append(Boxes(start, end - start, row - 0.4, 0.8, fate, style, shades, has_edges=True))
     ticks: dict[float, str] = {row: f"{client:,}" for client, row in rows.items() if row % ceil(len(rows) / 14) == 0}
-    subset = f", {len(rows)} of {len(ranked):,} active clients" * (len(rows) < len(ranked))
+    subset = f", {len(rows)} of {len(ranked):,} active clients" if len(rows) < len(ranked) else ""
     x = AxisOptions("simulated time (s)", (0, times[-1] or 1.0))
     y = AxisOptions("client, fastest first", (len(rows) - 0.4, -1.7), ticks)
     scale = AxisOptions("staleness", is_log=True, is_count=True)

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import WhereOption, parse_where_options
+from fedsim.core.wording import pluralize
 
 
 def figure(
@@ -72,7 +73,7 @@ def figure(
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
         atomic_write(path, content)
-        typer.echo(f"{path}: {len(rows)} run{'s' * (len(rows) > 1)}")
+        typer.echo(f"{path}: {len(rows)} {pluralize('run', len(rows))}")
     if excluded:
         typer.echo(f"excluded runs: {excluded}", err=True)
 

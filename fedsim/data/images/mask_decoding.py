@@ -82,7 +82,8 @@ def scan_masks(images: ImageReader, masks: MaskReader, *, is_confirmed: bool) ->
     else:
         classes = np.arange(len(codes))
         shown = [str(level) for level in levels[:12]] if is_gray else [f"#{code:06x}" for code in codes[:12]]
-        reading = f"the values {', '.join(shown)}{', ...' * (len(codes) > 12)}, read as the classes 0 to {classes[-1]}"
+        ellipsis = ", ..." if len(codes) > 12 else ""
+        reading = f"the values {', '.join(shown)}{ellipsis}, read as the classes 0 to {classes[-1]}"
     if not is_confirmed:
         log.warning("data.path: warning: the masks have %s; set `data.masks: true` to confirm", reading)
     return masks, codes, classes

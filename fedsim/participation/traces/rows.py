@@ -154,7 +154,9 @@ class _Reader:
             return np.ones(len(self.cells.lines), bool)
         written, codes = self.cells.require_values(self.roles["state"]).factorize()
         states = list(map(_fold_state, written))
-        listing = ", ".join(repr(state.strip()[:40]) for state in written[:8]) + ", ..." * (len(written) > 8)
+        listing = ", ".join(repr(state.strip()[:40]) for state in written[:8])
+        if len(written) > 8:
+            listing += ", ..."
         online = list(map(_fold_state, self.format.online or ONLINE_WORDS))
         if self.format.online is None:
             is_unknown = np.array([state not in (*ONLINE_WORDS, *OFFLINE_WORDS) for state in states])
