@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -48,6 +48,7 @@ COSTS = {
 }
 """The schedule with each cause, and the one without it."""
 TEXT_WIDTH = 100
+IGNORED_STOPS = "Stops on a score (`stop.metric`) are turned off, so that no run ends on a lucky one."
 
 
 @dataclass(frozen=True, repr=False)
@@ -74,6 +75,7 @@ class Explanation:
     seeds: tuple[int, ...]
     comparisons: Mapping[str, Mapping[str, Comparison]]
     measure: ComparisonMetric
+    _ignores_stops: bool = field(default=False, kw_only=True)
 
     @property
     def runs(self) -> dict[str, RunResult]:
@@ -218,6 +220,8 @@ class Explanation:
             if count := int((~np.isfinite([*by_schedule.values()])).any(axis=0).sum()):
                 lacking = f"a score is missing for {count} of {count_noun(len(self.seeds), 'seed')}"
                 yield f"{method}: {lacking}. The costs leave those runs out, and so can be far off."
+        if self._ignores_stops:
+            yield IGNORED_STOPS
         if any(run.status == "stopped" for run in self.runs.values()):
             yield "Where a run stopped early, its shuffles have the same number of rounds."
         yield from list_caveats({name: one._results for name, one in actual.items()}, self.measure.metric, GENERAL)

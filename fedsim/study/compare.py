@@ -48,7 +48,7 @@ from fedsim.study.run_execution import (
 from fedsim.study.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.runner import StudyRunner
 from fedsim.study.search.held_out import SplitFixer
-from fedsim.study.search.optimized_metric import check_metric_is_reported, warn_if_not_measured
+from fedsim.study.search.optimized_metric import check_metric_is_reported, keep_budgets, warn_if_not_measured
 from fedsim.study.search.stored_tuning import continue_as, find_earlier_release, note_tuning
 from fedsim.study.search.tuning import TuningGrid, build_tuning_grid, free_default_options
 from fedsim.study.search.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
@@ -79,13 +79,16 @@ class _SettingPlan:
     names: dict[str, str]
     grid: TuningGrid | None
     tuning: GridSearchResults | None = None
+    stops_on_scores: bool = True
 
     def plan_runs(self, seeds: Sequence[int]) -> list[tuple[str, PlannedRun]]:
         """Return each entry's label and run for each seed, ordered by seed."""
         runs = (
             PlannedRun(
                 f"{label}-seed{seed}",
-                replace(scenario, seed=seed),
+                replace(
+                    scenario, seed=seed, stop=scenario.stop if self.stops_on_scores else keep_budgets(scenario.stop)
+                ),
                 self.input_hashes[label],
                 entry=label,
                 setting=self.setting.name,

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.explanation import Explanation, collect_explanation, write_explanation_files
+from fedsim.analysis.explanation import IGNORED_STOPS, Explanation, collect_explanation, write_explanation_files
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import explain_unrankable_metric
@@ -50,6 +50,12 @@ def explain(
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
         )
+        # A run that ends on a lucky score would beat shuffles that end wherever they happen to be.
+        study = replace(study, parts=[replace(part, stops_on_scores=False) for part in study.parts])
+        stops = (run.stop for part in study.parts for run in part.scenarios.values())
+        ignores_stops = any(stop is not None and stop.metric is not None for stop in stops)
+        if ignores_stops:
+            runner.report(IGNORED_STOPS)
         runner.report("training on the actual schedule")
         actual = run_comparison(study, runner, last, [metric] if metric else [], None)
         runner.report("training on the shuffled schedules")
@@ -58,6 +64,7 @@ def explain(
             for part in study.parts
         }
         explanation = collect_explanation(scenario.name, folder, settings, metric)
+        explanation = replace(explanation, _ignores_stops=ignores_stops)
         write_explanation_files(explanation)
         return explanation
 

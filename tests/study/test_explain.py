@@ -167,9 +167,45 @@ def test_a_cluster_gives_the_same_scores(explain, cluster, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_shuffles_of_a_stopped_run_are_as_long_and_another_metric_scores_them(explain):
+@pytest.mark.usefixtures("quick_studies")
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"stop": {"metric": "distance", "target": 7}},
+        {"stop": {"metric": "distance", "worse_than": [[2, 1]], "patience": 1}},
+        pytest.param({"across": {"stop": [{"metric": "distance", "target": 7}]}}, marks=pytest.mark.full),
+    ],
+)
+def test_no_run_stops_on_a_score_although_a_comparison_did(changes, explain, tmp_path):
+    changes = changes | {"model": {"name": "point", "init": [9.0]}, "evaluate": {"every": 1}, "compare": ["fedavg"]}
+    fedsim.compare(TOY | changes, seeds=1, out=tmp_path / "out", parallel=1)
+    explanation = explain(changes)
+    assert [run.summary["rounds"] for run in explanation.runs.values()] == [TOY["rounds"]] * 3
+    assert "stop.metric" in str(explanation)
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_a_target_gives_random_rounds_no_cost_of_timing(explain):
+    changes = {
+        "rounds": 40,
+        "data": {"dataset": "digits", "clients": 20, "partition": {"kind": "dirichlet", "alpha": 0.1}},
+        "model": "linear",
+        "client": {"local_steps": 5, "batch_size": 16, "lr": 0.3},
+        "participation": {"kind": "uniform", "size": 3},
+        "evaluate": {"every": 2},
+        "stop": {"metric": "test_accuracy", "target": 0.8},
+    }
+    explanation = explain(changes, seeds=15)
+    row = explanation.table.loc["FedAvg"]
+    assert {run.summary["rounds"] for run in explanation.runs.values()} == {40}
+    assert row["timing_low"] < 0 < row["timing_high"]
+
+
+@pytest.mark.slow
+def test_the_shuffles_of_a_run_out_of_budget_are_as_long_and_another_metric_scores_them(explain):
     changes = {"model": {"name": "point", "init": [9.0]}, "evaluate": {"every": 1}}
-    explanation = explain(changes | {"stop": {"metric": "distance", "target": 7}}, metric="distance")
+    explanation = explain(changes | {"stop": {"metric": "distance", "target": 7, "max_bytes": 150}}, metric="distance")
     runs = list_runs(explanation)
     (rounds,) = {run.summary["rounds"] for run in runs}
     assert rounds < TOY["rounds"]

@@ -14,6 +14,14 @@ from fedsim.scenario import EarlyStoppingConfig, Scenario
 log = logging.getLogger(__name__)
 
 
+def keep_budgets(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
+    """Return only those conditions that watch no metric."""
+    if stop is None:
+        return None
+    budgets = replace(stop, metric=None, target=None, patience=None, worse_than=None)
+    return None if budgets == EarlyStoppingConfig() else budgets
+
+
 def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStoppingConfig | None:
     """Return early-stopping settings without the rule that stops a run when its metric reaches a target value.
 
