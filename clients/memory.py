@@ -44,6 +44,7 @@ class Memory:
     path : a memory-mapped file for the vectors that are not on a GPU. None keeps them in RAM.
     seed, name : determine the random rounding to int8, which also varies with the round, client and vector entry.
     device : the device on which vectors are returned. They are also stored there as long as they fit.
+    max_age : the number of rounds after its own in which a vector can be read. Its row is then free. None keeps it.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Memory:
         seed: int = 0,
         name: str = "delta",
         device: TrainingDevice = CPU,
+        max_age: int | None = None,
     ) -> None:
         self.size = size
         self.path = path
@@ -70,6 +72,9 @@ class Memory:
         self._committed: SlotsByClient = {}
         self._pending: SlotsByClient = {}
         self._round = 0
+        self._max_age = max_age
+        self._written: dict[int, int] = {}
+        """With a `max_age`, the round of each client's committed vector."""
         self.reads_pending = False
         """Whether `read` sees uncommitted writes. In asynchronous training, a client can send twice in one step."""
 
@@ -103,14 +108,32 @@ class Memory:
         else:
             self.commit()
             self._round = round
+            self._forget_before(round)
 
-    def commit(self) -> None:
-        """Replace the clients' stored vectors, such as their last updates, with those written in the current round."""
-        self._free += [self._committed[client] for client in self._pending if client in self._committed]
+    def _forget_before(self, round: int) -> None:
+        """Free the vectors that are too old to be read in `round`."""
+        if self._max_age is None:
+            return
+        for client in [client for client, written in self._written.items() if round - written > self._max_age]:
+            del self._written[client]
+            self._free.append(self._committed.pop(client))
+        self._release_lasting_rows()
+
+    def _release_lasting_rows(self) -> None:
         if self._has_lasting_rows:
             # The kernel can then use these rows for any node.
             for slot in self._free:
                 self._blocks[slot] = _NO_ROW
+
+    def _list_written_rounds(self) -> Ids:
+        return np.array([self._written[client] for client in sorted(self._committed)], np.int64)
+
+    def commit(self) -> None:
+        """Replace the clients' stored vectors, such as their last updates, with those written in the current round."""
+        self._free += [self._committed[client] for client in self._pending if client in self._committed]
+        self._release_lasting_rows()
+        if self._max_age is not None:
+            self._written |= dict.fromkeys(self._pending, self._round)
         self._committed |= self._pending
         self._pending = {}
 
@@ -207,6 +230,7 @@ class Memory:
             self._round = round
         else:
             self.commit()
+        self._forget_before(round + 1)
 
     def items(self) -> Iterator[tuple[int, Array]]:
         """Yield each client's ID and stored vector, in order of ID and in the storage format, such as int8.
@@ -221,6 +245,8 @@ class Memory:
         """Write the client IDs and their stored vectors to `<stem>.ids.npy` and `<stem>.rows.npy` in `folder`."""
         self.commit()
         np.save(folder / f"{stem}.ids.npy", _list_sorted_clients_with_row_indices(self._committed)[0])
+        if self._max_age is not None:
+            np.save(folder / f"{stem}.rounds.npy", self._list_written_rounds())
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
             header = {"descr": self._format.file_dtype.str, "fortran_order": False, "shape": shape}
@@ -236,12 +262,18 @@ class Memory:
         self._committed = self._write_vectors_to_free_rows(
             np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows
         )
+        if self._max_age is not None:
+            file = folder / f"{stem}.rounds.npy"
+            # The parent of a branch may have had no limit. Its vectors then count as new.
+            rounds = np.load(file, allow_pickle=False).tolist() if file.exists() else [round] * len(rows)
+            self._written = dict(zip(self._committed, rounds, strict=True))
 
     def clear(self) -> None:
         """Remove the vectors that are stored for all clients, such as their last updates."""
         self._free += [*self._committed.values(), *self._pending.values()]
         self._committed = {}
         self._pending = {}
+        self._written = {}
         self._round = 0
 
     def snapshot(self) -> dict[str, Array]:
@@ -253,6 +285,8 @@ class Memory:
         for prefix, slot_of in (("", self._committed), ("pending_", self._pending)):
             arrays[f"{prefix}ids"], slots = _list_sorted_clients_with_row_indices(slot_of)
             arrays[f"{prefix}rows"] = np.asarray(self._copy_stored_vectors(slots)).view(self._format.file_dtype)
+        if self._max_age is not None:
+            arrays["rounds"] = self._list_written_rounds()
         return arrays
 
     def load_snapshot(self, snapshot: Mapping[str, Array]) -> None:
@@ -261,6 +295,8 @@ class Memory:
         self._round = int(snapshot["round"][0])
         self._committed = self._write_vectors_to_free_rows(snapshot["ids"], snapshot["rows"])
         self._pending = self._write_vectors_to_free_rows(snapshot["pending_ids"], snapshot["pending_rows"])
+        if self._max_age is not None:
+            self._written = dict(zip(self._committed, snapshot["rounds"].tolist(), strict=True))
 
     def compute_weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Return the sum of all clients' stored vectors, each multiplied by `weights[client]`, in order of client ID.

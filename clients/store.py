@@ -55,6 +55,8 @@ class ClientStateLayout:
 
     arrays: Mapping[str, StoredArray] = field(default_factory=dict)
     has_custom_state: bool = False
+    max_update_age: int | None = field(default=None, compare=False)
+    """The rounds for which a stored update is kept. A checkpoint can be read with any value."""
 
     @classmethod
     def declare(
@@ -82,6 +84,13 @@ class ClientStateLayout:
         """The size of one client's arrays."""
         return sum(count_row_bytes(array.width, array.format) for array in self.arrays.values())
 
+    @property
+    def expiring_bytes(self) -> int:
+        """The part of `bytes_per_client` that only the recent clients hold."""
+        if self.max_update_age is None or DELTA not in self.arrays:
+            return 0
+        return count_row_bytes(self.arrays[DELTA].width, self.arrays[DELTA].format)
+
     def create_store(
         self, node: int, seed: int, device: TrainingDevice = CPU, folder: Path | None = None
     ) -> ClientStore:
@@ -90,7 +99,8 @@ class ClientStateLayout:
         for name, array in self.arrays.items():
             path = folder / f"{_build_file_stem(node, name)}.rows" if folder and array.is_large else None
             place = device if array.is_large else CPU
-            memories[name] = Memory(array.width, array.format, path, seed=seed, name=name, device=place)
+            age = self.max_update_age if name == DELTA else None
+            memories[name] = Memory(array.width, array.format, path, seed=seed, name=name, device=place, max_age=age)
         other_types = {name: array for name, array in self.arrays.items() if array.dtype != np.float32}
         return ClientStore(node, memories, ClientStateStore() if self.has_custom_state else None, device, other_types)
 

@@ -54,6 +54,7 @@ from fedsim.core.messages import Failure, Reply, Task
 from fedsim.core.model_layout import Buffers, Layout
 from fedsim.core.personalization import ModelParts, PersonalLane, PersonalMethod
 from fedsim.core.server_context import ServerContext
+from fedsim.core.update_age import ForgetsUpdates
 
 __all__ = [
     "Buffers",
@@ -77,6 +78,7 @@ __all__ = [
     "Examples",
     "Failure",
     "FedsimError",
+    "ForgetsUpdates",
     "Ids",
     "Layout",
     "LinearSum",

@@ -220,7 +220,7 @@ class Deployment:
         self.folder.check_lock_held()
         self.last_seen[cohort] = self.rounds + 1
         cohorts = np.vstack([self._cohorts, pack_cohort_bits(cohort, self.population.num_clients)])
-        owners = [client for client in np.flatnonzero(self.last_seen).tolist() if client in stored]
+        owners = self._list_owners(stored)
         for client in set(owners) & set(cohort.tolist()):
             write_npz_atomically(self._get_client_file(stored, client), stored.export(client))
         progress = {
@@ -237,12 +237,15 @@ class Deployment:
         self._cohorts = cohorts
         self._publish(state, roster, stored)
 
+    def _list_owners(self, stored: ClientFiles) -> list[int]:
+        return [client for client in np.flatnonzero(self.last_seen).tolist() if client in stored]
+
     def _get_client_file(self, stored: ClientFiles, client: int) -> Path:
         return self._state_file.with_name(f"{stored.file_prefix}-{client}-{self.last_seen[client]}.npz")
 
     def _publish(self, state: ServerState, roster: Roster, stored: ClientFiles) -> None:
         """Bring the other files in line with state.npz."""
-        current = {self._get_client_file(stored, client) for client in np.flatnonzero(self.last_seen).tolist()}
+        current = {self._get_client_file(stored, client) for client in self._list_owners(stored)}
         for file in set(self._state_file.parent.glob(f"{stored.file_prefix}-*.npz")) - current:
             file.unlink()
         write_npz_atomically(

@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from fedsim.core import Cohort, Population, Rule
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.update_age import read_max_update_age
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.replies import ClientUpdate
 from fedsim.flower.rounds import DeployedStrategy
@@ -44,7 +45,12 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
         self.num_buffer_values = self.layout.buffers.size
         # A user's rule may read the norms in `cohort.statistics`.
         is_custom = isinstance(self.rule, PluginConfig)
-        self._stored = StoredUpdates(self.layout, self._model.dtype, measures_norms=self.measures_variance or is_custom)
+        self._stored = StoredUpdates(
+            self.layout,
+            self._model.dtype,
+            measures_norms=self.measures_variance or is_custom,
+            max_age=read_max_update_age(self.rule),
+        )
         self._start_from(self._model.adopt(arrays))
         return arrays
 
@@ -93,6 +99,7 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
             return None
         task = self.build_node_training_tasks(round).get(0)
         outcome = self.step(round, [] if task is None else [self._stored.answer(task, updates)])
+        self._stored.forget_after(round)
         integers = [update.integers for update in updates.values()]
         self._model.average_integers(integers, self.population.weights[self._cohort])
         return outcome

@@ -45,10 +45,14 @@ class StoredUpdates:
 
     file_prefix = "update"
 
-    def __init__(self, layout: Layout, dtype: npt.DTypeLike, *, measures_norms: bool) -> None:
+    def __init__(
+        self, layout: Layout, dtype: npt.DTypeLike, *, measures_norms: bool, max_age: int | None = None
+    ) -> None:
         self.layout = layout
         self.dtype = dtype
         self.measures_norms = measures_norms
+        self.max_age = max_age
+        self._written: dict[int, int] = {}
         self._unused: list[Parameters] = []
         self.rows: dict[int, Parameters] = {}
 
@@ -56,10 +60,23 @@ class StoredUpdates:
         return client in self.rows
 
     def export(self, client: int) -> Arrays:
-        return {"delta": self.rows[client]}
+        arrays: Arrays = {"delta": self.rows[client]}
+        if self.max_age is not None:
+            arrays["round"] = np.array(self._written[client])
+        return arrays
 
     def restore(self, client: int, arrays: Arrays) -> None:
         self.rows[client] = arrays["delta"].reshape(self.layout.size).astype(self.dtype)
+        if self.max_age is not None:
+            self._written[client] = int(arrays["round"])
+
+    def forget_after(self, round: int) -> None:
+        """Free the updates that no later round reads."""
+        if self.max_age is None:
+            return
+        for client in [client for client, written in self._written.items() if round - written >= self.max_age]:
+            del self._written[client]
+            del self.rows[client]
 
     def allocate(self) -> Parameters:
         """Return room for a new update. Fresh pages would cost more than the arithmetic on them."""
@@ -83,6 +100,7 @@ class StoredUpdates:
         if task.store_updates:
             self._unused = [self.rows[client] for client in deltas if client in self.rows]
             self.rows |= deltas
+            self._written |= dict.fromkeys(deltas, task.round)
         else:
             self._unused = list(deltas.values())
         return Reply(0, task.round, task.clients, sums, statistics if updates else {})

@@ -124,9 +124,15 @@ class RunningSums:
         for name, request in self._run.task.sums.items():
             if request.over == "cohort" or (isinstance(request, LinearSum) and request.stale is None):
                 continue
-            for first in range(0, len(absent), ROWS_PER_READ):
-                seen, rows = self._run.store.read(request.of, absent[first : first + ROWS_PER_READ])
+            needed = np.arange(len(absent))
+            if isinstance(request, LinearSum) and request.stale is not None:
+                needed = np.flatnonzero(request.stale[positions])
+            if not len(needed):
+                continue
+            # The groups set the rounding, so they are those of all absent clients.
+            for group in np.split(needed, np.flatnonzero(np.diff(needed // ROWS_PER_READ)) + 1):
+                seen, rows = self._run.store.read(request.of, absent[group])
                 if len(seen):
                     self._totals[name] = request.add_absent_clients_stored_vectors(
-                        self._totals[name], absent[first + seen], positions[first + seen], rows
+                        self._totals[name], absent[group[seen]], positions[group[seen]], rows
                     )

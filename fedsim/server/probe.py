@@ -65,6 +65,7 @@ from fedsim.server.base import ServerState
 from fedsim.server.held_out_clients import renumber_cohort, renumber_options
 from fedsim.server.lora_probe import LoraUpdateDistanceMeasure, embed_lora_updates_as_vectors, zero_frozen_lora_factor
 from fedsim.strategies import get_catalog
+from fedsim.strategies.fedstale_recent import FedStaleRecent
 from fedsim.strategies.shorthands.base import FedAvgVariant
 
 OWN_STRATEGY_TAG = "this"
@@ -87,6 +88,8 @@ def list_strategies_probed_by_default(
     rules: dict[str, Rule] = {}
     for name, rule in get_catalog().items():
         if issubclass(rule, FedAvgVariant):  # It aggregates like fedavg, which is already in the family.
+            continue
+        if rule is FedStaleRecent:  # A further member would change the metrics of existing scenarios.
             continue
         if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required_rule_option, fields(rule))):
             continue

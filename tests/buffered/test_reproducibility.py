@@ -70,6 +70,7 @@ def read_results(run):
             ("fedstale", "fedstale", CRASHES),
             ("scaffold", "scaffold", {}),
             ("fedar", "fedar", {}),
+            ("fedstale_recent", "fedstale_recent", {}),
         ],
         0,
         1,

@@ -50,6 +50,7 @@ CASES: dict[str, dict[str, Any]] = {
     "mime": {"strategy": {"name": "fedau", "correction": {"name": "mime-lite"}}, **LANES},
     "admm": {"strategy": {"name": "fedavg", "correction": {"name": "fedadmm"}}, **SINGLE},
     "estimated": {"strategy": {"name": "fedstale", "probabilities": "estimated", "weights": "examples"}},
+    "forgetting": {"strategy": {"name": "fedstale_recent", "max_age": 1}},
     "auto-beta": {"strategy": {"name": "fedstale", "beta": "auto"}},
     "coarse-memory": {"strategy": {"name": "fedvarp"}, "memory": {"dtype": "bfloat16"}},
     "lanes": {"strategy": {"name": "mifa"}, **LANES},

@@ -53,6 +53,7 @@ def corrected(name, **options):
 
 EVERYONE = {"participation": {"kind": "full"}}
 CASES = {
+    "fedstale_recent": {"strategy": {"name": "fedstale_recent", "max_age": 1}},
     **{name: {"strategy": {"name": name}} for name in ("fedar", "fedexp", "fedvarp", "fisher", "mifa", "feddyn")},
     **{name: corrected(name) for name in ("amplified_scaffold", "fedadmm", "fedhyper", "mime-lite")},
     "scaffnew": {"strategy": {"name": "scaffnew", "probability": 0.5}, "client": {"local_steps": 1}},

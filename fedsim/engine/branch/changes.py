@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from fedsim.core import ScenarioError
 from fedsim.core.behaviors import Behaviors
+from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.selector import Selector, get_adaptive_selector
 from fedsim.scenario import STUDY_SECTIONS, Scenario, to_mapping
 from fedsim.scenario.checks.idle_options import explain_idle_option
@@ -105,6 +106,8 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
         return "the parent has kept no estimates, so give a list of probabilities, or run it again with `estimated`"
     if kind is None:
         return ALLOWED
+    if kind == "rule" and _raises_update_age(parent, branch):
+        return f"the parent has forgotten the stored updates older than {read_max_update_age(parent.strategy)} rounds"
     if key in ("stop", "stop.metric") and change.after is not None:
         return "the parent has not tracked what this condition needs"
     if kind in ("rate", "steps", "availability") and parent.buffered_server is not None:
@@ -142,6 +145,12 @@ def _list_spent_options(scenario: Scenario, round: int) -> dict[str, str]:
     if isinstance(strategy, FedSteer) and strategy.selection_rounds <= round:
         return {"strategy.selection_rounds": f"the core is chosen by round {strategy.selection_rounds}, {begins}"}
     return {}
+
+
+def _raises_update_age(parent: Scenario, branch: Scenario) -> bool:
+    before = read_max_update_age(parent.strategy)
+    after = read_max_update_age(branch.strategy)
+    return before is not None and branch.strategy.stores_updates and (after is None or after > before)
 
 
 def _rescales_residuals(parent: Scenario) -> bool:

@@ -6,6 +6,7 @@ A checkpoint is a folder. It is written under a temporary name and committed by 
         state.npz       parameters, rule state, server optimizer, totals, probe state: arrays by dotted name
         node-K.ids.npy  clients of node K with a stored update      (written by the node's host)
         node-K.rows.npy their stored updates                        (written by the node's host)
+        node-K.rounds.npy  the rounds of these, if they expire      (written by the node's host)
         manifest.json   format, run, round, scenario hash, versions, sha256 and size of every file; written last
 
 Everything else follows from the seed. If a checkpoint fails verification, fedsim warns, uses nothing from it, and tries

@@ -54,6 +54,7 @@ from fedsim.engine.experiment import attendance, client_side, measurement, serve
 from fedsim.engine.experiment import uplink_compression as compression
 from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
+from fedsim.engine.experiment.kept_updates import choose_max_update_age
 from fedsim.engine.experiment.message_sizes import build_message_account
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
@@ -300,7 +301,8 @@ class Experiment:
             has_custom_state=self.custom_local_training is not None,
         )
         own_models = {} if self.gossip_settings is None else self.gossip_settings.declare_arrays(self.trainer)
-        return replace(state, arrays={**state.arrays, **own_models})
+        age = choose_max_update_age(self.scenario, self.hook_list) if self.own_rule is None else None
+        return replace(state, arrays={**state.arrays, **own_models}, max_update_age=age)
 
     @property
     def stores_updates(self) -> bool:

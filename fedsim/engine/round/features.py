@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from fedsim.core.update_age import read_max_update_age
 from fedsim.engine.round.averaging import AverageModels
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.clock_drift import ClockDrift
@@ -11,6 +12,7 @@ from fedsim.engine.round.departed_clients import WarnOfDepartedClients
 from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, RecordScalars, ReportStaleness
 from fedsim.engine.round.early_stopping import StopConditions
 from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.forgotten_updates import CheckUpdateAges
 from fedsim.engine.round.groups import ReportGroups
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.personal_evaluation import PersonalEvaluation
@@ -37,7 +39,9 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
         yield RunSelection(loop)
         yield Robustness(loop)
         yield StepWarnings(loop)
-        if scenario.strategy.stores_updates:
+        if max_age := read_max_update_age(scenario.strategy):
+            yield CheckUpdateAges(max_age)
+        elif scenario.strategy.stores_updates:
             yield WarnOfDepartedClients(loop)
         if scenario.buffered_server is not None:
             yield ReportStaleness(loop)

@@ -20,6 +20,7 @@ from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.rng import Mask
 from fedsim.core.state_serialization import SAVED_AS
+from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.message_account import MessageHistory
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import RoundResult
@@ -92,7 +93,7 @@ def compute_round_metrics(
     if totals.staleness is not None:
         values["client_updates"] = float(totals.staleness.sum())
     if rule.stores_updates:
-        ages = totals.compute_stored_update_ages(outcome.cohort.round)
+        ages = totals.compute_stored_update_ages(outcome.cohort.round, read_max_update_age(rule))
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
     values |= outcome.diagnostics.values
@@ -272,10 +273,10 @@ class RunTotals:
             store_work(self.stored_work, cohort.clients, work, len(last_seen)),
         )
 
-    def compute_stored_update_ages(self, round: int) -> npt.NDArray[np.int64]:
+    def compute_stored_update_ages(self, round: int, max_age: int | None = None) -> npt.NDArray[np.int64]:
         """Return the age, in rounds, of each client's stored update. Clients without one are left out."""
-        seen = self.last_seen[self.last_seen > 0]
-        return round - seen
+        ages = round - self.last_seen[self.last_seen > 0]
+        return ages if max_age is None else ages[ages < max_age]
 
     def compute_client_weight_tv_distance(self, target: Vector) -> float:
         """Return the total variation distance between the clients' actual and intended weights in the objective.
@@ -297,7 +298,8 @@ class RunTotals:
             "effective_weight": self.effective_weights / total_weight if total_weight > 0 else self.effective_weights
         }
         if rule.stores_updates:
-            vectors["memory_age_histogram"] = np.bincount(self.compute_stored_update_ages(round))
+            ages = self.compute_stored_update_ages(round, read_max_update_age(rule))
+            vectors["memory_age_histogram"] = np.bincount(ages)
         if self.staleness is not None:
             vectors["staleness_histogram"] = self.staleness
         return vectors | (

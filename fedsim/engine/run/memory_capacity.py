@@ -13,6 +13,7 @@ import numpy as np
 
 from fedsim.core import CapacityError, PeerRule
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.experiment.kept_updates import count_recent_clients
 from fedsim.scenario import AutoEngine, RayEngine
 from fedsim.system.process_resources import read_free_ram
 
@@ -32,7 +33,7 @@ class ClientStateSizeEstimate:
     Attributes
     ----------
     num_clients : the expected number of clients that have state.
-    bytes_per_client : the size of one client's state.
+    bytes_per_client : the mean size of one client's state.
     tier : where the state is stored: "ram", "disk", or `CLUSTER_RAM` for the RAM of a Ray cluster's machines.
     free_bytes : the free space there. None on a cluster, where this is known only after the workers have started.
     label : a short description of the state, to show in messages to the user.
@@ -93,6 +94,11 @@ def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientSt
             ever_seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
         elif (server := scenario.buffered_server) is not None and server.simulates_update_arrival_times:
             ever_seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
+        share = _estimate_recent_share(experiment, float(ever_seen.sum()))
+        if experiment.client_state.expiring_bytes == bytes_per_client:
+            ever_seen *= share
+        else:
+            bytes_per_client -= int((1 - share) * experiment.client_state.expiring_bytes)
     else:
         return None
     engine = scenario.engine.equivalent_ray_engine if isinstance(scenario.engine, AutoEngine) else scenario.engine
@@ -108,6 +114,15 @@ def estimate_client_state_size(experiment: Experiment, folder: Path) -> ClientSt
     return ClientStateSizeEstimate(
         min(count, int(np.ceil(ever_seen.sum()))), bytes_per_client, tier, free, label, tuple(by_node.tolist())
     )
+
+
+def _estimate_recent_share(experiment: Experiment, num_seen: float) -> float:
+    """Return the largest share of the participating clients that hold a stored update at one time."""
+    age = experiment.client_state.max_update_age
+    if age is None or not num_seen:
+        return 1.0
+    # During a round, its own updates exist beside the kept ones.
+    return min(1.0, count_recent_clients(experiment.scenario, experiment.process, age + 1) / num_seen)
 
 
 def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeEstimate | None) -> dict[int, int]:

@@ -11,6 +11,7 @@ from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
+from fedsim.strategies.fedstale_recent import FedStaleRecent
 from fedsim.strategies.peers import is_gossip
 
 _MEMORY_SWITCHES = ("client.lr_decay", "client.schedule", "client.hooks", "uplink", "strategy.correction")
@@ -55,6 +56,9 @@ def _list_idle_rule_options(rule: object) -> Iterator[IdleOption]:
         if rule.correction == "none":
             for name in ("target", "tensors"):
                 yield name, ("correction", "preset"), "`correction` is none"
+    elif isinstance(rule, FedStaleRecent):
+        if rule.beta == 0:
+            yield "max_age", ("beta",), "`beta: 0` stores no updates"
     elif getattr(rule, "normalise", "inverse_probability") != "inverse_probability":
         for name in ("probabilities", "cutoff"):
             yield name, ("normalise",), "the rule does not divide by probabilities"

@@ -151,8 +151,9 @@ def describe_run(
 
 
 def _count_stored_bytes(run: PlannedRun, data: ClientData) -> int:
-    """Return what the server and all clients keep between rounds, beside the global model."""
+    """Return the most that the server and all clients keep between rounds, beside the global model."""
     from fedsim.engine.experiment import build_experiment
+    from fedsim.engine.experiment.kept_updates import count_recent_clients
 
     # The probe stores updates for every strategy.
     experiment = build_experiment(replace(run.scenario, probe=None), data, run.inputs)
@@ -166,4 +167,8 @@ def _count_stored_bytes(run: PlannedRun, data: ClientData) -> int:
     if run.scenario.server.average_rounds is not None and has_server(run.scenario.strategy):
         states.append(experiment.trainer.create_initial_model())
     at_server = sum(array.nbytes for array in flatten_state(states).values())
-    return at_server + population.num_clients * experiment.client_state.bytes_per_client
+    kept = experiment.client_state
+    at_clients = population.num_clients * (kept.bytes_per_client - kept.expiring_bytes)
+    if kept.max_update_age is not None:
+        at_clients += count_recent_clients(run.scenario, experiment.process, kept.max_update_age) * kept.expiring_bytes
+    return at_server + at_clients

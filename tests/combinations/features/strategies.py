@@ -38,6 +38,7 @@ STRATEGIES = {
     "fedavg-population": strategy("fedavg", normalise="population"),
     "feddyn": strategy("feddyn", alpha=0.1),
     "fedstale": strategy("fedstale", probabilities="estimated"),
+    "fedstale_recent": strategy("fedstale_recent", max_age=2),
     "fedstale-auto": strategy("fedstale", beta="auto", probabilities=PROBABILITIES),
     "fedstale-per-client": strategy("fedstale", beta="per_client", probabilities=PROBABILITIES),
     "fedsteer": strategy("fedsteer", core_size=2, selection_rounds=2, probabilities=PROBABILITIES),
