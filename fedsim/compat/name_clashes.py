@@ -48,6 +48,7 @@ HIDDEN_OPTIONS = {
         "dropouts",
         "initially",
         "online",
+        "pace",
         "time_format",
         "time_unit",
         "timeout_s",

@@ -136,6 +136,14 @@ class Behaviors:
         "0.8", "Under `invite`, a lot decides between replies that arrive together, instead of the lower client ID."
     )
     limits_absent_clients: bool = since("0.8", "`late: partial` also limits the clients that train while absent.")
+    counts_time_on_log: bool = since("0.10", "With a trace, `virtual_s` is the time on the log, including the waiting.")
+    shifts_copies_by_weeks: bool = since(
+        "0.10", "In a log of at least three weeks, copies of a device are shifted by whole weeks."
+    )
+    peers_stay_for_messages: bool = since(
+        "0.10", "Under `dropouts`, a gossip client must also stay for one upload and one download."
+    )
+    joins_date_and_time: bool = since("0.10", "A trace's times of day belong to the dates in its column `date`.")
     bills_requested_vectors: bool = since("0.8", "A rule that never requests the update does not upload it.")
 
     # Training and aggregation

@@ -25,6 +25,7 @@ NEEDS: Mapping[str, str] = {
     "rounds": "synchronous rounds",
     "partial_rounds": "rounds that leave a part of the model unchanged",
     "random_cohorts": "cohorts from a known random distribution",
+    "planned_cohorts": "the schedule in advance",
     "common_start": "clients that start from the global model",
     "gradients": "local steps that fedsim takes itself",
     "step_counts": "each client's number of local steps",

@@ -35,6 +35,7 @@ from fedsim.flower.server_app_strategy import ServerAppStrategy as ServerAppStra
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.scenario import Scenario, from_dict, override, scenario_hash
+from fedsim.scenario.checks.pace import reject_ready_pace
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.shorthands.fedprox import FedProx
 
@@ -147,6 +148,7 @@ def strategy(
         raise ScenarioError("strategy.weights: 'examples' requires num_examples, with one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
     reject_adaptive_selector(scenario.participation)
+    reject_ready_pace(scenario.participation, "a Flower app")
     world = EnvironmentInfo(seed, num_clients, client_names=names)
     process = scenario.participation.process(world)
     weights = compute_objective_weights(rule.weights, examples)

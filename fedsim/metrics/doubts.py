@@ -1,7 +1,7 @@
-"""A *doubt* is the reason why a run's bias or variance may be far off.
+"""A *doubt* is the reason why a run's bias, variance or simulated time may be far off.
 
-Its *subject* is `objective_tv` or `sampling_variance`. A summary holds it under `SUBJECT.unreliable`. A doubt that is
-known before the first round is also sent as a notice, because a running run has no summary.
+Its *subject* is `objective_tv`, `sampling_variance` or `virtual_s`. A summary holds it under `SUBJECT.unreliable`. A
+doubt that is known before the first round is also sent as a notice, because a running run has no summary.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import re
 
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.measured.time import VIRTUAL_S
 
-NOTICE_KINDS = {OBJECTIVE_TV: "unreliable-bias", SAMPLING_VARIANCE: "unreliable-variance"}
+NOTICE_KINDS = {OBJECTIVE_TV: "unreliable-bias", SAMPLING_VARIANCE: "unreliable-variance", VIRTUAL_S: "unreliable-time"}
 WARM_START = "warm_start"
 """The summary's section, and the kind of notice, for the doubt that the initial weights have seen the test set."""
 
@@ -24,6 +25,15 @@ REMEMBERED = (
     "fair sample of all clients"
 )
 UNPLANNED_FAILURES = "clients failed, and the sampling design knows only the failures of `faults`"
+IGNORED_WAITING = (
+    "the run began before release 0.10, and counts only the devices' work, without the waiting on its trace"
+)
+UNEQUAL_ROUNDS = "the traces disagree on round_s, so the time counts only the devices' work; give all the same round_s"
+OVERRUNS = (
+    "rounds that outlast round_s add over 5 % to the time, while the log advances only by round_s; "
+    "set `pace: ready` on the trace, or raise round_s"
+)
+MIXED_CLOCKS = "this branch and its parent do not both follow the time on a log"
 
 _FROM_INFLUENCE = (OBJECTIVE_TV, "group_weight", "attacker_weight", "weight_by_tenth")
 
@@ -36,7 +46,7 @@ def get_subject(metric: str) -> str | None:
     """
     if metric.partition(".")[0] in _FROM_INFLUENCE:
         return OBJECTIVE_TV
-    return metric if metric == SAMPLING_VARIANCE else None
+    return metric if metric in NOTICE_KINDS else None
 
 
 def is_held_out_score(metric: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -17,6 +18,7 @@ from fedsim.participation.processes.groups import ClientGroupsProcess
 from fedsim.participation.processes.schedule import CohortFileReplayProcess, CohortListReplayProcess
 from fedsim.participation.processes.trace import AvailabilityTraceProcess
 from fedsim.participation.selector import ProcessWithoutProbabilities, SelectedAhead
+from fedsim.participation.traces.nesting import find_traces
 from fedsim.participation.training_limits import ProcessWithTrainingLimits
 
 
@@ -28,12 +30,16 @@ class Departures:
     """
 
     def __init__(self, process: ParticipationProcess, rounds: int | None = None) -> None:
-        self._last_rounds = find_last_rounds(process, tight=True, rounds=rounds)
+        self._find_last_rounds = partial(find_last_rounds, process, tight=True, rounds=rounds)
+        self._last_rounds = self._find_last_rounds()
+        self._follows_training = any(one.trace.timetable is not None for one in find_traces(process))
         self._budgets = process if isinstance(process, ProcessWithTrainingLimits) else None
         self.are_possible = self._budgets is not None or bool(np.isfinite(self._last_rounds).any())
 
     def find_departed(self, round: int) -> Mask:
         """Return the clients that are absent from this round on."""
+        if self._follows_training and self.are_possible:
+            self._last_rounds = self._find_last_rounds()
         departed = self._last_rounds < round
         return departed if self._budgets is None else departed | self._budgets.find_spent(round)
 
@@ -71,6 +77,11 @@ def find_last_rounds(process: ParticipationProcess, *, tight: bool = False, roun
 
 
 def _find_ends_of_trace(trace: AvailabilityTraceProcess, tight: bool, rounds: int | None) -> Vector:
+    if trace.timetable is not None:
+        # No round starts earlier than at a fixed pace. The slots so far tighten that bound.
+        bound = _find_ends_of_trace(replace(trace, timetable=None), tight, None)
+        slots = trace.timetable.slots
+        return np.where(bound <= slots[-1], slots.searchsorted(bound), bound) if tight and len(slots) else bound
     first_s = trace.compute_round_times(1)
     end_s = trace.sessions.find_ends(trace.devices, np.full(len(first_s), np.inf))
     last: Vector = np.ceil((end_s - first_s) / trace.round_s) + 1

@@ -83,6 +83,7 @@ class ParticipationSimulator:
     availability : the process before `participation.select`, or None without it.
     is_adaptive : whether `process` gives only the available clients, so that each round needs `set_cohort`.
     partial_work : what steps cost, if slow clients stop early.
+    peer_message_bytes : in gossip, the message that a client must send and receive once before it may leave.
     """
 
     process: ParticipationProcess
@@ -93,6 +94,7 @@ class ParticipationSimulator:
     availability: ParticipationProcess | None = field(default=None, kw_only=True)
     is_adaptive: bool = field(default=False, kw_only=True)
     partial_work: PartialWork | None = field(default=None, kw_only=True)
+    peer_message_bytes: int = field(default=0, kw_only=True)
     _last: RoundAttendance | None = field(default=None, init=False, repr=False)
 
     def compute_round_attendance(self, round: int) -> RoundAttendance:
@@ -118,6 +120,8 @@ class ParticipationSimulator:
                 needed_s = self.clock.compute_completion_seconds(round, scheduled, work, *sizes)
                 if questions:
                     needed_s = np.add(*self._time_questions(self.clock, round, scheduled, questions))
+                if size := self.peer_message_bytes:
+                    needed_s += self.clock.compute_completion_seconds(round, scheduled, 0, size, size)
                 leaves = find_dropouts(self._dropout_traces, round, scheduled, needed_s)
                 attendance = replace(attendance, dropped_out=scheduled[leaves])
                 # The server waits for a client that has left as it does for a lost reply.

@@ -249,7 +249,7 @@ def sample_stretch(trace: AvailabilityTraceProcess, round_s: float) -> tuple[Ava
     if not 4 <= rounds <= most:
         text = f"the trace of {length_s:g} s has {rounds:,} rounds of {round_s:g} s; 4 to {most:,} can be fitted"
         raise ScenarioError(f"--round-s: {text}")
-    available = sample_availability(replace(trace, offset_s=first_s, round_s=round_s), rounds)
+    available = sample_availability(replace(trace, offset_s=first_s, round_s=round_s, timetable=None), rounds)
     return available, f"{rounds:,} rounds of {round_s:g} s"
 
 

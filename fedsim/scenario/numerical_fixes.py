@@ -18,12 +18,14 @@ from fedsim.participation.processes.groups import Groups
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.privacy.pld import MAX_USES, MIN_DELTA, MIN_DELTA_PER_USE
+from fedsim.scenario.checks.features import has_dropouts, list_traces
 from fedsim.scenario.checks.idle_settings import find_zero_rate, walk_scenario
 from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.misread_inputs import (
     classified_masks,
     filled_gaps_with_one_median,
+    ignored_dates_of_log,
     left_maps_in_place,
     misread_client_files,
     misread_contact_times,
@@ -31,6 +33,7 @@ from fedsim.scenario.misread_inputs import (
     misread_final_semicolons,
     misread_split_file,
     misread_times,
+    shifted_copies_by_days,
 )
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.scenario.scenario import Scenario
@@ -191,7 +194,21 @@ def _misread_a_plugins_option(scenario: Scenario) -> bool:
     return any(has_misread_field(type(config)) for _, config in walk_scenario(scenario))
 
 
+def _ignored_waiting(scenario: Scenario) -> bool:
+    has_trace = bool(list_traces(scenario.effective_participation))
+    return has_trace and scenario.effective_devices is not None and scenario.buffered_server is None
+
+
+def _let_peers_leave_early(scenario: Scenario) -> bool:
+    is_timed_gossip = isinstance(scenario.strategy, PeerRule) and scenario.effective_devices is not None
+    return is_timed_gossip and has_dropouts(scenario.effective_participation)
+
+
 IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
+    "counts_time_on_log": _ignored_waiting,
+    "peers_stay_for_messages": _let_peers_leave_early,
+    "shifts_copies_by_weeks": shifted_copies_by_days,
+    "joins_date_and_time": ignored_dates_of_log,
     "follows_sampling_design": _guessed_wrong_design,
     "counts_local_work": _ignored_unequal_work,
     "invites_within_groups": _invited_too_few,

@@ -24,6 +24,7 @@ from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.buffered.schedule_lookahead import AsyncScheduleSummary, summarize_async_schedule
 from fedsim.participation.schedules.statistics import summarize_participation_process
+from fedsim.participation.traces.pace import assume_short_rounds
 from fedsim.scenario import (
     EvaluationConfig,
     MultiprocessEngine,
@@ -181,6 +182,7 @@ def estimate_cohort_sizes(experiment: Experiment) -> CohortSizeEstimate:
         return CohortSizeEstimate(
             float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
         )
+    assume_short_rounds(experiment.process, rounds)
     summary = summarize_participation_process(experiment.process, rounds)
     p = summary.probabilities
     return CohortSizeEstimate(

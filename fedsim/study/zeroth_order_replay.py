@@ -18,6 +18,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.run_files import SCALARS
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.round.traffic import record_traffic
+from fedsim.participation.traces.pace import LogTime, Pace
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.scalars import read_scalars_sent_by_clients
 from fedsim.run_folder.formats.summary import read_summary
@@ -78,9 +79,14 @@ def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
     strategy = experiment.create_server_strategy(environment)
     result = strategy.initialize_state(experiment.trainer.create_initial_model()).params.copy()
     grid = SerialGrid(experiment.build_host_plan(), experiment.data, experiment.num_nodes)
+    pace = Pace(experiment.process, experiment.availability)
+    time = LogTime()
     for round in range(1, rounds + 1):
+        pace.schedule_round(round, time)
         replies = grid.collect(grid.send_training_tasks(strategy.choose_participants(round, grid))).replies
         record_traffic(environment, strategy.step(round, replies))  # Who meets a deadline depends on earlier messages.
+        arrivals = environment.compute_round_attendance(round).arrivals
+        time = pace.add_round(round, time, None if arrivals is None else arrivals.seconds)
         assert strategy.state is not None, "a run has begun"
         move_average(result, strategy.state.params, round, experiment.scenario.server.average_rounds or 1)
     return result

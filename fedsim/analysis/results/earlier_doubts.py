@@ -11,9 +11,10 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WORK, REMEMBERED, RESCALED, suggest_probe
+from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WAITING, IGNORED_WORK, REMEMBERED, RESCALED, suggest_probe
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.measured.time import VIRTUAL_S
 from fedsim.metrics.sampling_summary import UNDECLARED, get_section
 from fedsim.metrics.setting_doubts import (
     MEMORYLESS,
@@ -40,7 +41,16 @@ def infer_doubts(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[st
     match summary:
         case {"strategy": "gossip", "objective_tv": {"assumes": _}} if doubt := doubt_gossip_shares(dict(signature)):
             doubts[OBJECTIVE_TV] = doubt
+    if isinstance(summary, Mapping) and summary.get("rounds") and VIRTUAL_S not in summary and _times_trace(signature):
+        doubts[VIRTUAL_S] = IGNORED_WAITING
     return doubts | _infer_before_release_0_8(summary, signature)
+
+
+@lru_cache(maxsize=1_000)
+def _times_trace(signature: frozenset[tuple[str, str]]) -> bool:
+    settings = dict(signature)
+    has_devices = any(re.match(r"(groups\..+\.)?devices\b", key) for key in settings)
+    return has_devices and "trace" in list_kinds(settings) and settings.get("server.kind") != "buffered"
 
 
 @lru_cache(maxsize=1_000)

@@ -53,6 +53,12 @@ def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds
     return np.sum(totals, axis=0) if totals else None
 
 
+def list_time_caveats(runs: RunSet, axis: str) -> tuple[str, ...]:
+    """Return why an axis is unreliable, if it is a simulated time that is marked."""
+    reasons = runs.find_doubts(axis).values() if axis == TIME_AXIS else ()
+    return tuple(f"the simulated time is unreliable: {reason}" for reason in dict.fromkeys(reasons))
+
+
 def locate_rounds(runs: RunSet, seeds: Iterable[RecordedRun], axes: Sequence[str], rounds: Rounds | Vector) -> Vector:
     """Return where rounds lie on an x axis: the mean of `measure_spending` over the seeds that have it, or else NaN."""
     spent = [own for run in seeds if (own := measure_spending(runs, run, axes, rounds)) is not None]

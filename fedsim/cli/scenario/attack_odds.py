@@ -16,14 +16,18 @@ if TYPE_CHECKING:
     from fedsim.scenario import Scenario
 
 
-def build_scenario_process(scenario: Scenario, world: EnvironmentInfo) -> ParticipationProcess:
-    """Return the process that draws a scenario's cohorts, with any attackers that always come."""
+def build_scenario_process(scenario: Scenario, world: EnvironmentInfo, rounds: int) -> ParticipationProcess:
+    """Return the process that draws a scenario's first cohorts, with any attackers that always come."""
     from fedsim.participation.attackers import add_attackers
     from fedsim.participation.devices import build_process_and_clock
+    from fedsim.participation.traces.pace import assume_short_rounds
 
     process, _ = build_process_and_clock(scenario.effective_participation, scenario.devices, world)
     attack = scenario.attack
-    return process if attack is None else add_attackers(process, attack.choose_attackers(world.num_clients, world.seed))
+    if attack is not None:
+        process = add_attackers(process, attack.choose_attackers(world.num_clients, world.seed))
+    assume_short_rounds(process, rounds)
+    return process
 
 
 def show_attack_odds(
@@ -47,7 +51,7 @@ def show_attack_odds(
 
     def sample(seeds: range) -> Iterator[odds.CohortCounts]:
         for seed in seeds:
-            process = build_scenario_process(scenario, replace(world, seed=seed % 2**63))
+            process = build_scenario_process(scenario, replace(world, seed=seed % 2**63), rounds)
             yield odds.count_attackers(map(process.cohort, active), attack.choose_attackers(world.num_clients, seed))
 
     robust = rule if isinstance(rule, RobustRule) and rule.f is not None else None
@@ -55,7 +59,7 @@ def show_attack_odds(
     if buffers is None:
         (observed,) = sample(range(world.seed, world.seed + 1))
         is_plain = scenario.devices is None or scenario.devices.invite == 1
-        process = build_scenario_process(scenario, world)
+        process = build_scenario_process(scenario, world, rounds)
         exact = odds.compute_distribution(scenario.effective_participation, process, attackers) if is_plain else None
         seeds = range(world.seed, world.seed + odds.count_affordable_seeds(world.num_clients, active[-1]))
         numbers = odds.summarize_odds(events, observed, exact, sample(seeds))

@@ -56,6 +56,7 @@ def participation(
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.participation.traces.nesting import list_dropout_traces
     from fedsim.scenario import load, slugify
+    from fedsim.scenario.checks.features import has_ready_pace
     from fedsim.scenario.lost_values import warn_of_merged_values
 
     if scenario == "fit":
@@ -85,7 +86,7 @@ def participation(
     environment = EnvironmentInfo(
         loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
     )
-    process = build_scenario_process(loaded, environment)
+    process = build_scenario_process(loaded, environment, rounds or loaded.rounds)
     membership = find_members(loaded.groups, environment) if loaded.groups else None
     summary = summarize_participation_process(process, rounds or loaded.rounds, list(loaded.groups or ()), membership)
     sample = _pick_evenly_spaced_clients(data.num_clients)
@@ -93,6 +94,8 @@ def participation(
     rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
     title = f"{loaded.name}: {_describe_participation_process(loaded.effective_participation)}"
     title += ", before dropouts" if list_dropout_traces(process) else ""
+    if has_ready_pace(loaded.effective_participation) and loaded.effective_devices is not None:
+        title += ", if every round ends within round_s"
     numbers, charts = _show_schedule(f"{title},", summary, labels, rates)
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()

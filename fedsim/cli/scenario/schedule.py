@@ -32,10 +32,12 @@ def schedule(
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.participation.traces.nesting import list_dropout_traces
     from fedsim.scenario import load
+    from fedsim.scenario.checks.pace import reject_ready_pace
     from fedsim.scenario.lost_values import warn_of_merged_values
 
     loaded = load(scenario, set or [])
     warn_of_merged_values(loaded)
+    reject_ready_pace(loaded.effective_participation, "`fedsim schedule`")
     count = rounds or loaded.rounds
     if loaded.buffered_server is not None:
         from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.
@@ -49,7 +51,7 @@ def schedule(
     environment = EnvironmentInfo(
         loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
     )
-    process = build_scenario_process(loaded, environment)
+    process = build_scenario_process(loaded, environment, count)
     digest = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")
     if list_dropout_traces(process):

@@ -8,6 +8,7 @@ from fedsim.core import ClientData, EnvironmentInfo, ParticipationProcess, Popul
 from fedsim.core.attackers import Attackers
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.scenario import Scenario
+from fedsim.scenario.checks.features import has_ready_pace
 from fedsim.scenario.checks.robustness import explain_too_few_rows, list_row_counts
 from fedsim.strategies.robust import RobustRule
 
@@ -37,7 +38,7 @@ def check_robust_rule(scenario: Scenario, population: Population, process: Parti
     problem = explain_too_few_rows(rule, sizes)
     # Where clients come independently, any cohort can occur. Elsewhere, the run's own cohorts decide.
     is_open = is_independent_bernoulli(participation) or participation.kind == "markov" or participation.select
-    uses_cohorts = not rule.stores_updates and scenario.buffered_server is None
+    uses_cohorts = not rule.stores_updates and scenario.buffered_server is None and not has_ready_pace(participation)
     if problem is None and uses_cohorts and not is_open and scenario.rounds <= MAX_CHECKED_ROUNDS:
         problem = explain_too_few_rows(rule, (len(process.cohort(k)) for k in range(1, scenario.rounds + 1)))
     _raise_problems(section, [problem] if problem else [])

@@ -84,6 +84,11 @@ class MessageSizes:
     fixed: int
 
     @property
+    def usual(self) -> int:
+        """The size of a message whose receiver has missed none."""
+        return min(self.compressed, self.whole) + self.fixed
+
+    @property
     def pulled(self) -> float:
         return float(self.whole + self.fixed)
 
@@ -100,7 +105,7 @@ def count_bytes(
     live = exchange.live
     pulls = exchange.pulls
     if counts is None:
-        size = np.float64(min(sizes.compressed, sizes.whole) + sizes.fixed)
+        size = np.float64(sizes.usual)
         sent = size * live.out_degrees + sizes.pulled * pulls.out_degrees
         return sent, size * exchange.arrived.in_degrees + sizes.pulled * pulls.in_degrees, None
     # A codec excludes pulls and requires synchronous rounds, in which every message arrives at once.

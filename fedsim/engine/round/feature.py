@@ -32,6 +32,7 @@ class RunState(Generic[ProgressT]):
     group_counts: Any = None
     selection: Any = None
     average: Any = None
+    log_time: Any = None
 
 
 @dataclass

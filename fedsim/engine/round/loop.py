@@ -130,6 +130,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     all_rounds_empty: bool = True
     """Whether no client has taken part in any round that this process ran."""
     round_timings: dict[str, float] = field(default_factory=dict)
+    simulated_s: float | None = None
+    """The simulated duration of the latest round, which `advance` sets if the run has `devices`."""
     last_completed: CompletedRound[OutcomeT] | None = None
     _state: RunState[ProgressT] | None = None
     _evaluations: list[tuple[int, PendingEvaluation, dict[str, float]]] = field(default_factory=list)

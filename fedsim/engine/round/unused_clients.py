@@ -18,26 +18,29 @@ log = logging.getLogger("fedsim")
 
 
 class WarnOfUnusedClients(RoundFeature):
-    """Looks ahead after the first round. How far a buffered server gets in the trace is known only at its end."""
+    """Looks ahead after the first round. Under a buffered server or `pace: ready`, it must wait for the end."""
 
     def __init__(self, loop: AnyRoundLoop) -> None:
         self.loop = loop
         self._traces = list(find_traces(loop.experiment.process))
         self._server = loop.experiment.scenario.buffered_server
+        self._is_ready = any(one.trace.timetable is not None for one in self._traces)
         self._has_looked = False
 
     def after_step(self, record: RoundRecord) -> None:
-        if self._traces and self._server is None and not self._has_looked:
+        if self._traces and self._server is None and not self._is_ready and not self._has_looked:
             self._warn(self.loop.experiment.scenario.rounds, record.number)
             self._has_looked = True
 
     def finish(self) -> None:
         if self._traces and self._server is not None and self._server.simulates_update_arrival_times:
             self._warn(self._count_rounds(), 1)
+        elif self._is_ready:
+            self._warn(self.loop.last_round, self.loop.last_round)
 
     def summarize(self) -> dict[str, Any]:
         traces = [one.trace for one in self._traces]
-        if any(self._count_rounds() * trace.round_s >= trace.lengths_s.max() for trace in traces):
+        if any(trace.count_seconds(self._count_rounds()) >= trace.lengths_s.max() for trace in traces):
             return {"trace": {"is_covered": True}}
         return {}
 
@@ -76,5 +79,5 @@ class WarnOfUnusedClients(RoundFeature):
             return one.trace.round_s
         clients = np.arange(environment.process.num_clients)
         work = environment.count_gradients(round, clients)
-        sizes = environment.account.predict_bytes(round + 1, clients)
+        sizes = np.add(environment.account.predict_bytes(round + 1, clients), environment.peer_message_bytes)
         return replace(environment.clock, jitter=0.0).compute_completion_seconds(round, clients, work, *sizes)[one.ids]

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.sampling_variance import find_design_doubt
+from fedsim.engine.round.log_time import find_time_doubt
 from fedsim.metrics import Notice
 from fedsim.metrics.doubts import IGNORED_WORK, NOTICE_KINDS, RESCALED
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.measured.time import VIRTUAL_S
 from fedsim.metrics.setting_doubts import doubt_gossip_shares
 from fedsim.scenario.doubts import read_settings
 from fedsim.server.influence import has_unequal_steps
@@ -16,7 +18,7 @@ from fedsim.server.sampling_variance import EstimateSamplingVariance
 
 def build_doubt_notices(experiment: Experiment, run: str) -> list[Notice]:
     """Return a notice for each doubt that is known before the first round."""
-    doubts = {OBJECTIVE_TV: _find_bias_doubt(experiment)}
+    doubts = {OBJECTIVE_TV: _find_bias_doubt(experiment), VIRTUAL_S: find_time_doubt(experiment)}
     if isinstance(experiment.sampling_variance, EstimateSamplingVariance):
         doubts[SAMPLING_VARIANCE] = find_design_doubt(experiment)
     return [Notice(run=run, round=0, kind=NOTICE_KINDS[name], text=text) for name, text in doubts.items() if text]

@@ -4,18 +4,28 @@ from __future__ import annotations
 
 from fedsim.metrics.metric import CHART, DETAIL, Facts, Metric, define_timing_metric
 
+VIRTUAL_S = "virtual_s"
+VIRTUAL_WORK_S = "virtual_work_s"
 CLOCK: Facts = ("clock",)
 PROBE: Facts = ("probe",)
 
 METRICS = (
     Metric(
-        "virtual_s",
+        VIRTUAL_S,
         "s",
-        "simulated time at the end of the round",
+        "simulated time at the end of the round; with a trace, the time on its log, also without `devices`",
         "lower",
         when=CLOCK,
         title="simulated time (s)",
         shown_in=("progress", *DETAIL),
+    ),
+    Metric(
+        VIRTUAL_WORK_S,
+        "s",
+        "summed durations of the rounds so far, without the waiting between them",
+        "lower",
+        when=("clock", "trace"),
+        title="simulated work (s)",
     ),
     define_timing_metric("choose_s", "time to choose the round's clients"),
     define_timing_metric("send_s", "time to send the training tasks to the worker processes"),

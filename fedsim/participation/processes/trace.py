@@ -22,6 +22,7 @@ from fedsim.participation.membership import GroupEnvironment
 from fedsim.participation.plugin import CustomParticipationProcess
 from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit
 from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
+from fedsim.participation.traces.replay import Timetable
 from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
 from fedsim.tabular.numbers import DecimalMark
 from fedsim.tabular.skipped_rows import warn_about_reading
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 _TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "time_format", "between")
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
 """A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
+_LATER_KEYS = (*_LOG_KEYS, "pace")
 _MAX_CHECKED_ROUNDS = 1_000_000
 """Runs with more rounds than this skip the check that at least one client is ever available."""
 
@@ -86,12 +88,19 @@ class Trace(Participation):
     dropouts: bool = field(default=False, metadata=ADDED_LATER)
     """Whether a selected client replies only if it stays online for its simulated time under `devices`, or else for
     the whole round."""
+    pace: Literal["fixed", "ready"] = field(default="fixed", metadata=ADDED_LATER)
+    """With `fixed`, a round starts every `round_s` seconds. With `ready`, it starts at the next multiple of `round_s`
+    at which the round before has ended and a client is online. See [the rules](reference/traces.md#simulated-time)."""
 
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
-        values = {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
-        later = {one.name for one in fields(self) if one.name in _LOG_KEYS and one.metadata == ADDED_LATER}
-        shown = (f"{key}={value!r}" for key, value in values.items() if value or key not in later)
+        later = {one.name for one in fields(self) if one.name in _LATER_KEYS and one.metadata == ADDED_LATER}
+        values = ((one, getattr(self, one.name)) for one in fields(self) if one.repr)
+        shown = (
+            f"{one.name}={value!r}"
+            for one, value in values
+            if one.name not in later or (value and value != one.default)
+        )
         return f"{type(self).__qualname__}({', '.join(shown)})"
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
@@ -100,7 +109,12 @@ class Trace(Participation):
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
         """Read the log and build its process. Raise ScenarioError with the line of each invalid row."""
-        from fedsim.participation.traces.assignment import deal_devices, match_devices
+        from fedsim.participation.traces.assignment import (
+            choose_shift_unit,
+            deal_devices,
+            match_devices,
+            warn_about_copies,
+        )
 
         raise_first_problem("participation", Trace.find_problems(self))
         log = open_log(self, world.folder, None if self.assign == "random" else world)
@@ -115,7 +129,7 @@ class Trace(Participation):
         shifts_s = np.zeros(len(clients))
         if self.assign == "random":
             devices, shifts_s = deal_devices(lengths_s, world)
-        return AvailabilityTraceProcess(
+        process = AvailabilityTraceProcess(
             num_clients=world.num_clients,
             log=log,
             sessions=sessions.cut(begin_s, end_s) if self.between or self.initially else sessions,
@@ -129,7 +143,11 @@ class Trace(Participation):
             lengths_s=lengths_s[devices],
             cycle=self.cycle,
             dropouts=self.dropouts,
+            timetable=Timetable() if is_paced_by_training(self) else None,
+            shift_unit_s=choose_shift_unit(lengths_s),
         )
+        warn_about_copies(process)
+        return process
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         if (self.file is None) == (self.dataset is None):
@@ -173,6 +191,8 @@ class Trace(Participation):
             return None
         if not np.diff(process.sessions.offsets)[process.devices].any():
             return "no client's device is ever online; check `between` and `online`"
+        if process.timetable is not None:
+            return None
         if rounds > _MAX_CHECKED_ROUNDS or len(process.cohort(1)) or process.find_seen(range(1, rounds + 1)).any():
             return None
         last_round_s = process.offset_s + (rounds - 1) * self.round_s
@@ -185,6 +205,11 @@ class Trace(Participation):
             text = f"the last window ends at {end:.15g} s, before round 1 at {process.offset_s:.15g} s"
             return f"{text}: lower offset_s, or give cycle: true"
         return f"none of the {rounds:,} rounds starts inside an availability window; change offset_s or round_s"
+
+
+def is_paced_by_training(trace: Trace) -> bool:
+    """Return whether a trace has the built-in `pace: ready`."""
+    return bool(read_option(trace, "pace") == "ready")
 
 
 def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) -> DeviceLog:

@@ -8,11 +8,13 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.participation.membership import NamedGroupEnvironment, get_file_scope
 from fedsim.participation.traces.log import DeviceLog
-from fedsim.participation.traces.options import DAY_S
+from fedsim.participation.traces.options import DAY_S, WEEK_S
+from fedsim.participation.traces.replay import AvailabilityTraceProcess
 from fedsim.participation.traces.sessions import Sessions
 from fedsim.tabular.skipped_rows import warn_about_reading
 
@@ -63,6 +65,11 @@ def _match_names(log: DeviceLog, names: ClientNames, count: int, ids: ClientIds 
     return names.find(log.names, count, ids)
 
 
+def choose_shift_unit(lengths_s: Vector) -> float:
+    """Return a week if the log has at least three, and otherwise a day."""
+    return WEEK_S if lengths_s.min() >= 3 * WEEK_S and get_behaviors().shifts_copies_by_weeks else DAY_S
+
+
 def deal_devices(lengths_s: Vector, world: EnvironmentInfo) -> tuple[Ids, Vector]:
     """Return each client's device, and the seconds by which it is ahead of it. Only copies are ahead.
 
@@ -71,9 +78,43 @@ def deal_devices(lengths_s: Vector, world: EnvironmentInfo) -> tuple[Ids, Vector
     generator = create_generator(world.seed, "participation.trace.assign")
     copies, places = np.divmod(generator.permutation(world.num_clients), len(lengths_s))
     devices = generator.permutation(len(lengths_s))[places]
-    other_days = lengths_s[devices] // DAY_S - 1
-    first_day = np.floor(generator.random(len(lengths_s))[devices] * other_days)
-    # The copies of a device take different days, as long as there are any.
-    days = 1 + (first_day + copies) % np.maximum(other_days, 1)
-    shifts_s = np.where(other_days > 0, days * DAY_S, generator.random(world.num_clients) * lengths_s[devices])
+    unit_s = choose_shift_unit(lengths_s)
+    choices = lengths_s[devices] // unit_s - 1
+    first = np.floor(generator.random(len(lengths_s))[devices] * choices)
+    # The copies of a device take different shifts, as long as there are any.
+    units = 1 + (first + copies) % np.maximum(choices, 1)
+    shifts_s = np.where(choices > 0, units * unit_s, generator.random(world.num_clients) * lengths_s[devices])
     return devices, np.where(copies > 0, shifts_s, 0.0)
+
+
+def warn_about_copies(trace: AvailabilityTraceProcess) -> None:
+    """Warn if copies of a device coincide, or move its weekdays."""
+    if not trace.shifts_s.any():
+        return
+    remedy = f"use a longer log, or at most {trace.sessions.num_devices:,} clients"
+    # Complex numbers sort much faster than rows.
+    if repeated := len(trace.devices) - len(np.unique(trace.devices + 1j * trace.shifts_s)):
+        fact = f"{repeated:,} of {trace.num_clients:,} clients come and go exactly as another does"
+        warn_about_reading(trace.log.path, f"copies of a device coincide, so {fact}; {remedy}")
+    if trace.shift_unit_s == DAY_S and _has_weekly_rhythm(trace):
+        cause = "they are shifted by days, and a shift by weeks needs three whole weeks"
+        warn_about_reading(trace.log.path, f"copies of the devices blur the log's weekly rhythm: {cause}; {remedy}")
+
+
+def _has_weekly_rhythm(trace: AvailabilityTraceProcess) -> bool:
+    """Return whether the time online differs between weekdays by a quarter, and by more than chance."""
+    # A log of one week seldom reaches the end of its last day.
+    days = min(int(trace.lengths_s.min() // DAY_S), 21)
+    if days < 6:
+        return False
+    devices = np.arange(trace.sessions.num_devices)
+    starts = np.repeat(trace.begin_s + DAY_S * np.arange(days)[:, None], len(devices), axis=1)
+    seconds = trace.sessions.sum_seconds(devices, starts, starts + DAY_S)
+    weekdays = np.arange(days) % 7
+    means = np.bincount(weekdays, seconds.mean(axis=1)) / np.bincount(weekdays)
+    effects = means[weekdays] - seconds.mean()
+    residuals = seconds - seconds.mean(axis=0) - effects[:, None]
+    between = len(devices) * (effects**2).sum() / (len(means) - 1)
+    within = (residuals**2).sum() / max(1, seconds.size - len(devices) - len(means) + 1)
+    # In this analysis of variance, chance gives a ratio of 4 in about one of a thousand large logs.
+    return bool(means.min() < 0.75 * means.max() and between > 4 * within)

@@ -13,9 +13,11 @@ from fedsim.core.client_names import UNKNOWN
 from fedsim.core.contracts import Ids, ParticipationProcess, Vector
 from fedsim.core.rng import Mask
 from fedsim.participation.attackers import ProcessWithAttackers
+from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients
 from fedsim.participation.processes.all_of import CohortIntersectionProcess
 from fedsim.participation.processes.groups import ClientGroupsProcess
 from fedsim.participation.traces.replay import AvailabilityTraceProcess
+from fedsim.participation.training_limits import ProcessWithTrainingLimits
 
 _WRAPPED = ("inner", "process", "later")
 """The attributes under which fedsim's processes hold the one that they modify."""
@@ -58,6 +60,45 @@ def _unwrap(process: ParticipationProcess) -> ParticipationProcess | None:
     # A plugin may do anything with a process that it holds.
     names = _WRAPPED if type(process).__module__.startswith("fedsim.") else ()
     return next((getattr(process, name) for name in names if hasattr(process, name)), None)
+
+
+def find_next_slots(process: ParticipationProcess, round: int, slot: int) -> Vector:
+    """Extend `AvailabilityTraceProcess.find_next_slots` to a whole process, for the clients that a round may use.
+
+    A client without a trace is always online, whether or not its own process then draws it.
+    """
+    if isinstance(process, AvailabilityTraceProcess):
+        return process.find_next_slots(slot)
+    slots: Vector = np.full(process.num_clients, float(slot))
+    if isinstance(process, CohortIntersectionProcess):
+        slots = np.max([find_next_slots(part, round, slot) for part in process.parts], axis=0)
+    elif isinstance(process, ClientGroupsProcess):
+        slots[:] = np.inf
+        for k, (group, part) in enumerate(zip(process.groups, process.parts, strict=True)):
+            if group.is_active(round):
+                members = process.membership.get_members(k)
+                slots[members] = find_next_slots(part, round, slot)[members if group.spans_all_clients else slice(None)]
+    elif (inner := _unwrap(process)) is not None:
+        slots = find_next_slots(inner, round, slot)
+    match process:
+        case ProcessWithAttackers():
+            slots[process.always_present] = slot
+        case ProcessWithoutHeldOutClients():
+            slots[process.held_out] = np.inf
+        case ProcessWithTrainingLimits():
+            slots[process.find_spent(round)] = np.inf
+    return slots
+
+
+def list_joining_rounds(process: ParticipationProcess) -> Iterator[int]:
+    """Yield the round in which each group inside a process joins."""
+    if isinstance(process, ClientGroupsProcess):
+        yield from (group.joins_at for group in process.groups)
+    if isinstance(process, ClientGroupsProcess | CohortIntersectionProcess):
+        for part in process.parts:
+            yield from list_joining_rounds(part)
+    elif (inner := _unwrap(process)) is not None:
+        yield from list_joining_rounds(inner)
 
 
 def list_dropout_traces(process: ParticipationProcess) -> list[PlacedTrace]:

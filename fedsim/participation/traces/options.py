@@ -13,6 +13,7 @@ Column = str | Annotated[int, Ge(0)]
 State = str | bool | int
 TimeUnit = Literal["ms", "s", "min", "h", "d"]
 DAY_S = 86_400.0
+WEEK_S = 7 * DAY_S
 UNIT_S = {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0, "d": DAY_S}
 
 

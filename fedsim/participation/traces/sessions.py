@@ -52,6 +52,14 @@ class Sessions:
         """Return the end of each device's last session that has begun by its time, or minus infinity."""
         return self._get_previous_ends(devices, self._find_next(devices, times))
 
+    def find_next_starts(self, devices: Ids, times: Vector) -> Vector:
+        """Return the start of each device's first session after its time, or infinity."""
+        following = self._find_next(devices, times)
+        has_next = following < self.offsets[devices + 1]
+        starts = np.full(following.shape, np.inf)
+        starts[has_next] = self.start_s[following[has_next]]
+        return starts
+
     def sum_seconds(self, devices: Ids, since: Vector, until: Vector) -> Vector:
         """Return how long each device is online between its two times."""
 

@@ -58,7 +58,7 @@ def summarize_log(trace: AvailabilityTraceProcess, rounds: int) -> LogSummary:
         "kept": [log.clock.describe(time) for time in (trace.begin_s, trace.until_s)],
         "used": [[log.clock.describe(time) for time in stretch] for stretch in used_s],
         "used_s": sum(last - first for first, last in used_s),
-        "passes": rounds * trace.round_s / float(trace.lengths_s.max()) if trace.cycle else None,
+        "passes": trace.count_seconds(rounds) / float(trace.lengths_s.max()) if trace.cycle else None,
         "devices_online": float(online.mean()),
         "availability": _describe_spread(shares),
         "session_s": _describe_spread(sessions_s),
@@ -127,7 +127,7 @@ def _sum_device_seconds(sessions: Sessions, times: Vector) -> Vector:
 
 
 def _list_used_stretches(trace: AvailabilityTraceProcess, rounds: int) -> list[tuple[float, float]]:
-    run_s = rounds * trace.round_s
+    run_s = trace.count_seconds(rounds)
     length_s = float(trace.lengths_s.max())
     if not trace.cycle:
         stretches = [(trace.offset_s, trace.offset_s + run_s)]

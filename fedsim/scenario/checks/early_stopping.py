@@ -6,7 +6,9 @@ from typing import Any
 
 from fedsim.core.needs import has_server
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric, get_metric_definition
+from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
+from fedsim.scenario.checks.features import list_traces
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.task import LearningTask
 
@@ -37,7 +39,7 @@ def check_early_stopping_metric(stop: Any, task: LearningTask | None) -> Problem
 
 @register_check("stop")
 def check_stopping_quantity_is_measured(
-    stop: Any, data: Any, strategy: Any, devices: Devices | None
+    stop: Any, data: Any, strategy: Any, devices: Devices | None, participation: Participation
 ) -> ProblemIterator:
     """Reject an early stopping condition on a quantity that the run never measures, such as simulated time."""
     quadratic = data.dataset == "quadratic"
@@ -50,5 +52,6 @@ def check_stopping_quantity_is_measured(
         reason = "only gossip has a model per node; use test_loss or test_accuracy"
     if reason is not None:
         yield ("stop", "metric"), f"{stop.metric} is never measured in this run: {reason}"
-    if stop.max_virtual_s is not None and devices is None:
-        yield ("stop", "max_virtual_s"), "needs `devices:`; without it, fedsim does not simulate time"
+    has_log_time = len({trace.round_s for trace in list_traces(participation)}) == 1
+    if stop.max_virtual_s is not None and devices is None and not has_log_time:
+        yield ("stop", "max_virtual_s"), "needs `devices:`, or traces with one round_s; otherwise no time is simulated"

@@ -18,7 +18,7 @@ from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
 from fedsim.core.personalization import PersonalMethod
 from fedsim.models.lora import find_lora
-from fedsim.participation.processes.trace import Trace
+from fedsim.participation.processes.trace import Trace, is_paced_by_training
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 
 Key = tuple[str, ...]
@@ -106,11 +106,31 @@ def _freezes_factor_by_round(model: Any) -> bool:
     return method is not None and method.get_factor_frozen_in_round(1) is not None
 
 
+def list_traces(participation: Any) -> list[Trace]:
+    """Return the traces in a `participation` section."""
+    return [part for part in iterate_nested_participation_configs(participation) if isinstance(part, Trace)]
+
+
 def has_dropouts(participation: Any) -> bool:
     """Return whether the devices of any trace can leave during a round."""
+    return any(trace.dropouts for trace in list_traces(participation))
+
+
+def has_ready_pace(participation: Any) -> bool:
+    """Return whether any trace has `pace: ready`."""
+    return any(map(is_paced_by_training, list_traces(participation)))
+
+
+def _separates_trace(participation: Any) -> bool:
     return any(
-        isinstance(part, Trace) and part.dropouts for part in iterate_nested_participation_configs(participation)
+        part.kind == "separation" and list_traces(part) for part in iterate_nested_participation_configs(participation)
     )
+
+
+def _derives_count_noise(privacy: Any) -> bool:
+    if privacy is None or privacy.kind != "central" or not privacy.noise:
+        return False
+    return privacy.adaptive is not None and privacy.adaptive.count_noise is None
 
 
 def _has_fixed_cohorts(participation: Any) -> bool:
@@ -494,6 +514,27 @@ RUN_FEATURES = (
     ),
     Feature("a trace's `dropouts`", has_dropouts, ("participation", "dropouts"), needs=("rounds",)),
     Feature(
+        "a trace's `pace: ready`",
+        has_ready_pace,
+        ("participation", "pace"),
+        needs=("rounds",),
+        lacks={"planned_cohorts": "lets it follow from the training"},
+        remedy="change one of them, for example to `pace: fixed`",
+    ),
+    Feature("`separation` of a trace", _separates_trace, ("participation",), needs=("planned_cohorts",)),
+    Feature(
+        "`privacy.noise: auto`",
+        lambda privacy: privacy and privacy.kind != "central" and privacy.noise == "auto",
+        ("privacy", "noise"),
+        needs=("planned_cohorts",),
+    ),
+    Feature(
+        "`privacy.adaptive` without `count_noise`",
+        _derives_count_noise,
+        ("privacy", "adaptive"),
+        needs=("planned_cohorts",),
+    ),
+    Feature(
         "`devices.invite`",
         lambda devices: devices is not None and devices.invite > 1,
         ("devices", "invite"),
@@ -536,7 +577,7 @@ RUN_FEATURES = (
         "the probe",
         lambda probe: probe is not None,
         ("probe",),
-        needs=("single_rule", "own_engine", "uncompressed", "random_cohorts", "common_start"),
+        needs=("single_rule", "own_engine", "uncompressed", "random_cohorts", "planned_cohorts", "common_start"),
         lacks=dict.fromkeys(("server_context", "server_examples"), "calls the rule with sampled cohorts and no model"),
         checks_compared=False,
     ),
