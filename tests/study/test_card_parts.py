@@ -410,3 +410,11 @@ def test_progress_ignores_an_earlier_run_and_keeps_one_that_is_ending(tmp_path):
         (tmp_path / "rounds.csv").write_text("\n" * (1 + rounds))
         progress.report()
     assert [text.split()[0] for text in messages] == ["0", "10", "50"]
+
+
+def test_stored_bytes_count_only_the_updates_that_a_rule_keeps():
+    added = ["fedstale_recent:beta=0", "fedstale_recent:max_age=2"]
+    in_turn = "across.rate.0.participation={kind: schedule, cohorts: [[0], [1], [2], [3]]}"
+    result, _ = run("card.tune=null", in_turn, add=added, only=["often", "seed=1"])
+    none, two = sorted(one.totals["bytes_stored"] for one in result.records if "recent" in one.entry)
+    assert two - none == 2 * 8 * 4
