@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from torch import Tensor, nn
@@ -16,6 +17,9 @@ from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.reference import find_definition_file_and_line
 from fedsim.plugins.variable_change_detection import find_changed_variable_names, hash_module_variables, hash_variables
 from fedsim.task import Loss
+
+_NEEDS_INTEGERS = re.compile(r"'indices' to have|used as indices|applicable to index tensor|dtype \S*int.* for index")
+"""How embeddings, indexing, `one_hot`, `gather` and `index_select` reject floats."""
 
 
 class ExtraOutputsError(ScenarioError):
@@ -34,10 +38,16 @@ def format_model_name(config: Model, module: nn.Module) -> str:
 
 
 def call_model(module: nn.Module, x: Tensor, model_name: str) -> Any:
-    """Return `module(x)`. Raise ScenarioError if its `forward` needs further arguments, or a larger embedding."""
+    """Return `module(x)`. Raise ScenarioError if it needs further arguments, integers or a larger embedding."""
     try:
         return module(x)
-    except IndexError as error:
+    except (IndexError, RuntimeError) as error:
+        if x.is_floating_point() and _NEEDS_INTEGERS.search(str(error)):
+            raise ScenarioError(
+                f"model: {model_name} needs whole IDs, but its inputs are floats, as those of a table always are; "
+                "convert the IDs in `forward`, as in `x[:, 0].long()`, and do not scale them with `data.normalise` "
+                "or `data.divide_by`"
+            ) from error
         size = max((part.num_embeddings for part in module.modules() if isinstance(part, nn.Embedding)), default=None)
         if size is None or "out of range in self" not in str(error) or x.max() < size:
             raise
