@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import Ge, MinLen
@@ -13,7 +12,7 @@ from fedsim.models.config import LayerWidth, NeuralNetwork
 from fedsim.models.image_shape import require_image_shape
 
 if TYPE_CHECKING:
-    from torch import Tensor, nn
+    from torch import nn
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,32 +49,9 @@ class Cnn(NeuralNetwork):
         The padded convolutions keep the image size, and each pooling layer halves it. With k pooling layers, the images
         must therefore be at least 2^k pixels high and wide.
         """
-        from torch import nn
-
-        from fedsim.models.modules.pooling import pool_and_relu
+        from fedsim.models.modules.small_networks import CnnModule
 
         channels = self.channels
-        side = self.kernel
-        dense = self.dense
         image_channels, height, width = require_image_shape(self.name, input_shape, self.min_image_side)
         features = channels[-1] * (height >> len(channels)) * (width >> len(channels))
-
-        class CnnModule(nn.Module):
-            def __init__(self) -> None:
-                super().__init__()
-                self.convolutions = nn.ModuleList(
-                    nn.Conv2d(in_channels, out_channels, side, padding=side // 2)
-                    for in_channels, out_channels in pairwise([image_channels, *channels])
-                )
-                self.dense = nn.ModuleList(nn.Linear(a, b) for a, b in pairwise([features, *dense, num_outputs]))
-
-            def forward(self, x: Tensor) -> Tensor:
-                h = x
-                for convolution in self.convolutions:
-                    h = pool_and_relu(convolution(h))
-                h = h.flatten(1)
-                for depth, layer in enumerate(self.dense):
-                    h = layer(h.relu() if depth else h)  # `pool_and_relu` has already applied the first ReLU.
-                return h
-
-        return CnnModule()
+        return CnnModule([image_channels, *channels], self.kernel, [features, *self.dense, num_outputs])

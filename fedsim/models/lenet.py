@@ -10,7 +10,7 @@ from fedsim.models.config import NeuralNetwork
 from fedsim.models.image_shape import require_image_shape
 
 if TYPE_CHECKING:
-    from torch import Tensor, nn
+    from torch import nn
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,30 +35,10 @@ class LeNet(NeuralNetwork):
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the network, which maps images (batch, channels, height, width) to logits (batch, classes)."""
-        from torch import nn
-
-        from fedsim.models.modules.pooling import pool_and_relu
+        from fedsim.models.modules.small_networks import LeNetModule
 
         channels, height, width = require_image_shape(self.name, input_shape, self.min_image_side)
         padding = 2 if self.padded else 0
         # With padding, a side of 28 becomes 14, 10 and then 5.
         rows, columns = (((side + 2 * padding - 4) // 2 - 4) // 2 for side in (height, width))
-        features = 16 * rows * columns
-
-        class LeNetModule(nn.Module):
-            def __init__(self) -> None:
-                super().__init__()
-                self.conv1 = nn.Conv2d(channels, 6, 5, padding=padding)
-                self.conv2 = nn.Conv2d(6, 16, 5)
-                self.dense1 = nn.Linear(features, 120)
-                self.dense2 = nn.Linear(120, 84)
-                self.output = nn.Linear(84, num_outputs)
-
-            def forward(self, x: Tensor) -> Tensor:
-                h = pool_and_relu(self.conv1(x))
-                h = pool_and_relu(self.conv2(h))
-                h = self.dense1(h.flatten(1)).relu()
-                logits: Tensor = self.output(self.dense2(h).relu())
-                return logits
-
-        return LeNetModule()
+        return LeNetModule(channels, padding, 16 * rows * columns, num_outputs)

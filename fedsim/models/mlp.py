@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from math import prod
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.models.config import LayerWidth, NeuralNetwork
 
 if TYPE_CHECKING:
-    from torch import Tensor, nn
+    from torch import nn
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,18 +29,6 @@ class Mlp(NeuralNetwork):
 
 def build_mlp(input_shape: tuple[int, ...], hidden: Sequence[int], num_outputs: int) -> nn.Module:
     """Build a multilayer perceptron with ReLU, which maps flattened examples to outputs (batch, num_outputs)."""
-    from torch import nn
+    from fedsim.models.modules.small_networks import MlpModule
 
-    class MlpModule(nn.Module):
-        def __init__(self) -> None:
-            super().__init__()
-            widths = [prod(input_shape), *hidden, num_outputs]
-            self.layers = nn.ModuleList(nn.Linear(inputs, outputs) for inputs, outputs in pairwise(widths))
-
-        def forward(self, x: Tensor) -> Tensor:
-            h = x.flatten(1)
-            for depth, layer in enumerate(self.layers):
-                h = layer(h.relu() if depth else h)
-            return h
-
-    return MlpModule()
+    return MlpModule([prod(input_shape), *hidden, num_outputs])

@@ -15,7 +15,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.models.config import Model
 
 if TYPE_CHECKING:
-    from torch import Tensor, nn
+    from torch import nn
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,8 +52,7 @@ class Point(Model):
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build a module whose only parameter is a vector. It outputs that vector's squared distance to each input."""
-        import torch
-        from torch import nn
+        from fedsim.models.modules.small_networks import PointModule
 
         size = len(self.initial_parameter_vectors[0])
         if input_shape != (size,):
@@ -61,16 +60,7 @@ class Point(Model):
                 f"model.init: the point has {size} coordinates, but the data has shape {input_shape}; "
                 "use the model `point` with `dataset: quadratic`, and give `init` one number per dimension of the data"
             )
-
-        class PointModule(nn.Module):
-            def __init__(self) -> None:
-                super().__init__()
-                self.point = nn.Parameter(torch.zeros(size))
-
-            def forward(self, centers: Tensor) -> Tensor:
-                return ((self.point - centers) ** 2).sum(-1)
-
-        return PointModule()
+        return PointModule(size)
 
     def create_initial_parameters(
         self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None

@@ -111,3 +111,27 @@ def test_every_model_is_listed_by_name_and_has_a_docstring() -> None:
 )
 def test_invalid_options_are_reported_at_their_key(config: Cnn | ResNet18 | Point, key: str) -> None:
     assert [found for found, _ in config.find_problems()] == [key]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.full if name.startswith(("resnet18", "vgg", "mobilenet")) else ())
+        for name in get_catalog()
+        if name != "huggingface"
+    ],
+)
+def test_a_built_in_model_survives_torch_save(name, tmp_path):
+    config = Point(init=(0.0,) * 5) if name == "point" else get_catalog()[name]()
+    generator = torch.Generator().manual_seed(0)
+    x = torch.rand((2, 3, 32, 32) if config.is_convolutional else (2, 5), generator=generator)
+    has_tokens = config.takes_token_ids or name in ("gru", "lstm")
+    if has_tokens:
+        x = (4 * x).long()
+    module = build_model(config, tuple(x.shape[1:]), 4, tokens=has_tokens).eval()
+    for parameter in module.parameters():
+        nn.init.uniform_(parameter, -0.1, 0.1, generator)
+    torch.save(module, tmp_path / "model.pt")
+    assert torch.equal(torch.load(tmp_path / "model.pt", weights_only=False)(x), module(x))
+    (tmp_path / "model.pt").unlink()
