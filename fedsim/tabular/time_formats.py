@@ -43,7 +43,7 @@ _CODES = {
     "B": _MONTH,
     "a": _WEEKDAY,
     "A": _WEEKDAY,
-    "z": _OFFSET,
+    "z": rf"\s*{_OFFSET}",
     "X": f"(?=00?:){_CLOCK}",
 }
 _TO_SHAPE = bytes.maketrans(b"123456789", b"000000000")
@@ -79,6 +79,9 @@ def parse_with_pandas(cells: Any, format: str) -> Vector:
     # pandas would read "now" and "today".
     texts = pc.if_else(pc.utf8_is_alpha(cells), "", cells).to_pandas()
     moments = pd.to_datetime(texts, format=format, errors="coerce", utc=True)
+    if moments.isna().all():
+        # A format may describe a final " UTC" as an offset or as ISO 8601's Z.
+        moments = pd.to_datetime(texts.str.replace(" UTC", "Z"), format=format, errors="coerce", utc=True)
     return np.asarray((moments - pd.Timestamp("1970-01-01", tz="UTC")) / pd.Timedelta(seconds=1), np.float64)
 
 

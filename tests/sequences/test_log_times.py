@@ -102,3 +102,10 @@ def test_a_clock_without_am_and_pm_gets_a_warning(step, direction):
 def test_a_date_without_its_hour_is_not_midnight():
     with pytest.raises(ScenarioError, match=r"data.time.*line 3"):
         read({"date": ["2024-01-31"] * 3, "clock": ["01:00", "", "03:00"]})
+
+
+@pytest.mark.parametrize("format", [*(f"%Y-%m-%d %H:%M:%S{end}" for end in ("%z", " %z", " %Z", "Z")), "ISO8601"])
+def test_a_final_utc_fits_each_way_to_describe_it(format):
+    table = read({"time": [f"2024-03-{day} 08:00:00 UTC" for day in range(10, 32)]}, time_format=format)
+    assert is_in_order(table)
+    assert table.time_steps == (86_400,)
