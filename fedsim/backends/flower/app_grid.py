@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from logging import ERROR
 from math import inf
 
-from flwr.app import Context, Message, RecordDict
+from flwr.app import Context, Message, MessageType, RecordDict
 from flwr.common import log
 
 from fedsim import flower_private
@@ -25,7 +25,7 @@ from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, copy_message
 from fedsim.backends.flower.app_participation import FlowerAppParticipationTracker
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
-from fedsim.core import ClusterLostError
+from fedsim.core import ClientError, ClusterLostError
 from fedsim.flower_private import import_link_state_rules, validate_message
 
 flower = import_link_state_rules()
@@ -93,6 +93,9 @@ class ServerAppMessageGrid(FlowerGridWithFixedNodes):
         self._sent: dict[str, Message] = {}
         self._replies: dict[str, Message] = {}
         self._failure: BaseException | None = None
+        # Both are by the category of the message, such as `train`.
+        self._answered: set[str] = set()
+        self._last_errors: dict[str, str] = {}
         self.closed = False
 
     # Called by the ServerApp
@@ -246,6 +249,11 @@ class ServerAppMessageGrid(FlowerGridWithFixedNodes):
             if context is not None:
                 self._contexts[pending.node] = context
             self._busy.discard(pending.node)
+            category = pending.message.metadata.message_type.partition(".")[0]
+            if reply.has_error():
+                self._last_errors[category] = str(reply.error.reason)
+            else:
+                self._answered.add(category)
             if self.participation is not None:
                 self.participation.record_training_reply(pending.node, reply)
             if pending.message_id in self._sent:  # otherwise the ServerApp has stopped waiting for it
@@ -266,6 +274,14 @@ class ServerAppMessageGrid(FlowerGridWithFixedNodes):
         """Raise the recorded error if a worker process that runs the ClientApp has failed."""
         if self._failure is not None:
             raise self._failure
+
+    def raise_if_all_clients_failed(self) -> None:
+        """Raise ClientError if every training failed, or every message of any category."""
+        with self._changed:
+            for category, reason in self._last_errors.items():
+                if not self._answered or (category == MessageType.TRAIN and category not in self._answered):
+                    cause = reason.strip().rpartition("\n")[2]
+                    raise ClientError(f"the ClientApp failed on every `{category}` message; the last error: {cause}")
 
     def _raise_if_app_stopped(self) -> None:
         self.raise_if_host_failed()

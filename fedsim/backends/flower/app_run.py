@@ -62,6 +62,7 @@ def run_app(
     ------
     ScenarioError : the app cannot be loaded, or it waits for more nodes than exist.
     ClusterLostError : a host died.
+    ClientError : all clients failed in every round.
     """
     if hosts == 0:
         return _run_app_in_this_process(app, num_nodes, seed, participation)
@@ -246,3 +247,4 @@ def _running_server_app(app: FlowerApp, grid: ServerAppMessageGrid, seed: int) -
             grid.close()  # a ServerApp that still runs ends at its next call to the grid
     if server.failure is not None:
         raise server.failure
+    grid.raise_if_all_clients_failed()
