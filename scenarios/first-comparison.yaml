@@ -8,7 +8,7 @@ participation:  # A client's labels decide how often it is available.
   kind: bernoulli
   probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}
 compare:
-  - fedavg
+  - {name: fedavg, weights: uniform}
   - fedvarp
   - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau

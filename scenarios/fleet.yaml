@@ -26,5 +26,5 @@ devices: {deadline_s: 1, late: partial}      # a slow phone sends the steps that
 
 evaluate: {every: 10, clients: all}
 
-compare: [fedavg, fednova, fedau]
+compare: [{name: fedavg, weights: uniform}, fednova, fedau]
 seeds: 3

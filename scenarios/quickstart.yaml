@@ -19,7 +19,7 @@ participation:
   kind: bernoulli
   probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}
 
-strategy: {name: fedstale, beta: 0.5}
+strategy: {name: fedstale, beta: 0.5, weights: uniform}
 
 evaluate: {every: 20}
 

@@ -19,6 +19,6 @@ model: {name: linear}
 client: {local_steps: 1, batch_size: 8, lr: 0.1}
 
 participation: {kind: bernoulli, probabilities: 0.2}
-strategy: {name: fedstale, beta: 0.5, probabilities: known}
+strategy: {name: fedstale, beta: 0.5, probabilities: known, weights: uniform}
 
 evaluate: {every: 100}

@@ -15,6 +15,7 @@ import numpy.typing as npt
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import UNKNOWN, ClientIds
 from fedsim.core.contracts import Ids, Vector
+from fedsim.participation.traces.columns import USUAL_NAMES
 from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.numbers import DecimalMark, NumberParser
@@ -136,6 +137,8 @@ def read_table(
     names = (label, *names) if label else names
     cells = read_cells(path, names)
     matches = [find_matching_columns(cells.names, name) for name in names]
+    if label == "client" and not matches[0]:
+        matches[0] = [index for name in USUAL_NAMES[label] for index in find_matching_columns(cells.names, name)]
     if any(len(indices) != 1 for indices in matches):
         message = f"the header must have the columns {','.join(names)}, got {','.join(cells.names)[:200]!r}"
         hint = "" if matches[0] else label_hint

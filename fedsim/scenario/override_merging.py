@@ -145,6 +145,8 @@ def _keep_options_valid_for_new_kind(
     For example, `engine.nodes` is kept when the engine changes from `serial` to `ray`.
     """
     allowed = get_values_allowed_by_annotation(annotation)
+    # Validation goes on with the closest name, and would report that name's options as missing.
+    override = correct_misspelled_kind_or_name(override, allowed) or override
     old, new = (
         allowed.choose_config_class(
             {key: yaml_node_to_python_value(e.node) for key, e in keys.entries.items() if key == allowed.tag_key},

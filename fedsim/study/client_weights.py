@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.scenario import Scenario
-from fedsim.scenario.checks.warnings import describe_equal_client_weights
+from fedsim.scenario.checks.warnings import describe_equal_client_weights, names_uniform_weights
 from fedsim.scenario.yaml_tree import yaml_node_to_python_value
 
 log = logging.getLogger(__name__)
@@ -23,19 +22,10 @@ def note_equal_client_weights(
     """
     if study.origin is None or study.card is not None:
         return
-    if _names_uniform_weights(yaml_node_to_python_value(study.origin.tree)):
+    if names_uniform_weights(yaml_node_to_python_value(study.origin.tree)):
         return
     for scenario, result in runs:
         sizes = result.summary.get("client_sizes")
         if sizes and (text := describe_equal_client_weights(scenario, sizes["min"], sizes["max"])):
             (note or log.info)(text)
             return
-
-
-def _names_uniform_weights(value: Any, key: str = "") -> bool:
-    """Search all sections, because `weights` may stand in an entry of `compare:` or be an axis of `sweep:`."""
-    if isinstance(value, dict):
-        return any(_names_uniform_weights(item, name) for name, item in value.items())
-    if isinstance(value, list):
-        return any(_names_uniform_weights(item, key) for item in value)
-    return key.rpartition(".")[2] == "weights" and value == "uniform"

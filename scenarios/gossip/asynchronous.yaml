@@ -17,6 +17,7 @@ participation: {kind: markov, probabilities: 0.8}
 
 strategy:
   name: gossip
+  weights: uniform
   preset: corrected
   topology: {kind: barabasi_albert, edges: 4}
   asynchronous:

@@ -13,7 +13,7 @@ client: {local_steps: 5, batch_size: 16, lr: 0.3}
 
 participation: {kind: bernoulli, probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}}
 
-strategy: {name: gossip, preset: churn}
+strategy: {name: gossip, preset: churn, weights: uniform}
 
 compare:
   - {name: fedavg}

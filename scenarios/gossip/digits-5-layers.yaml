@@ -12,7 +12,7 @@ model: {name: mlp, hidden: [64, 64, 64, 64]}
 
 client: {local_steps: 1, batch_size: 16, lr: 0.1}
 
-strategy: {name: gossip, preset: corrected, topology: {kind: regular, degree: 8}}
+strategy: {name: gossip, preset: corrected, topology: {kind: regular, degree: 8}, weights: uniform}
 
 compare:
   - {name: gossip, preset: plain, topology: {kind: regular, degree: 8}}

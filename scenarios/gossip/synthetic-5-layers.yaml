@@ -12,7 +12,7 @@ model: {name: mlp, hidden: [64, 64, 64, 64]}
 
 client: {local_steps: 2, batch_size: 16, lr: 0.05}
 
-strategy: {name: gossip, preset: corrected, topology: {kind: watts_strogatz, neighbours: 8}}
+strategy: {name: gossip, preset: corrected, topology: {kind: watts_strogatz, neighbours: 8}, weights: uniform}
 
 compare:
   - {name: gossip, preset: plain, topology: {kind: watts_strogatz, neighbours: 8}}

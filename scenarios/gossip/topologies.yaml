@@ -12,7 +12,7 @@ model: {name: mlp, hidden: [32, 32]}
 
 client: {local_steps: 2, batch_size: 16, lr: 0.05}
 
-strategy: {name: gossip, preset: corrected}
+strategy: {name: gossip, preset: corrected, weights: uniform}
 
 sweep:
   strategy.topology:

@@ -14,7 +14,7 @@ client: {local_steps: 5, batch_size: 16, lr: 0.01}
 
 participation: {kind: uniform, size: 5}
 
-strategy: {name: fedavg, correction: {name: fedhyper, bound: 10}}
+strategy: {name: fedavg, correction: {name: fedhyper, bound: 10}, weights: uniform}
 
 evaluate: {every: 10}
 

@@ -15,7 +15,7 @@ client: {local_steps: 1, batch_size: 16, lr: 0.5, schedule: {kind: power, expone
 
 participation: {kind: walk, topology: {kind: ring}, alpha: 5, gamma: 0.8}
 
-strategy: {name: fedavg, normalise: participants}
+strategy: {name: fedavg, normalise: participants, weights: uniform}
 
 evaluate: {every: 500}
 

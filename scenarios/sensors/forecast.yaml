@@ -18,7 +18,7 @@ participation:  # The four shops are rarely online.
   probabilities: [0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.5, 0.15, 0.15, 0.15, 0.15]
 evaluate: {every: 10}
 compare:
-  - fedavg
+  - {name: fedavg, weights: uniform}
   - fedvarp
   - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau

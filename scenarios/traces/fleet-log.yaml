@@ -17,7 +17,7 @@ participation:
 server: {average_rounds: 48}  # The result is an average over about one day of models.
 evaluate: {every: 20}
 compare:
-  - fedavg
+  - {name: fedavg, weights: uniform}
   - fedvarp
   - {name: fedstale, probabilities: estimated, cutoff: 50, label: FedStale}
   - fedau

@@ -7,7 +7,7 @@ data: {dataset: digits, clients: 20, partition: {kind: dirichlet, alpha: 0.3}}
 model: {name: linear}
 client: {local_steps: 5, batch_size: 16, lr: 0.1}
 participation: {kind: bernoulli, probabilities: 0.5}
-strategy: {name: fedavg}
+strategy: {name: fedavg, weights: uniform}
 evaluate: {every: 5}
 compare:
   - {name: whole, strategy: {name: fedavg}}

@@ -36,7 +36,7 @@ seed: 1                     # seeds all randomness: the same seed gives bitwise 
 rounds: 100
 
 data:
-  dataset: digits           # 1,797 real 8x8 images, bundled; also synthetic, quadratic, idx, cifar, npz
+  dataset: digits           # 1,797 real 8x8 images, bundled; also table, mnist, synthetic, quadratic, idx, cifar, npz
   clients: 50               # client ids start at 0
   partition: {kind: dirichlet, alpha: 0.3}    # a smaller alpha is more non-IID; also iid, shards, quantity
 
@@ -65,6 +65,7 @@ participation:              # client availability and sampling; independent of t
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
   normalise: participants   # or population, or inverse_probability (unbiased)
+  weights: uniform          # or examples, to weight clients by their size as in McMahan et al.
   server_lr: 1.0
   # server_optimizer: {kind: adam}            # or momentum, yogi, amplify, fedhyper, ...
 

@@ -12,6 +12,7 @@ from fedsim.core import Problem, Strategy
 from fedsim.core.contracts import Ids
 from fedsim.data.table import Table
 from fedsim.data.text import Text
+from fedsim.personal.local import LocalOnly
 from fedsim.scenario.checks.consistency import predict_environment
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.idle_settings import (
@@ -30,7 +31,7 @@ from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
 from fedsim.scenario.client_hooks import list_client_hooks
 from fedsim.scenario.lost_values import find_lost_values
 from fedsim.scenario.scenario import Scenario, Variant
-from fedsim.scenario.yaml_tree import find_yaml_node_at_path, find_yaml_node_or_ancestor
+from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
 from fedsim.strategies.peers import is_gossip
 
@@ -80,9 +81,18 @@ def explain_missing_participants(scenario: Scenario, num_clients: int | None = N
 
 def explain_equal_client_weights(scenario: Scenario, num_examples: Ids) -> str | None:
     """Return a note if clients of different sizes count equally only because `weights` is not set."""
-    if scenario.origin is None or find_yaml_node_at_path(scenario.origin.tree, _locate_weights(scenario)) is not None:
+    if scenario.origin is None or names_uniform_weights(yaml_node_to_python_value(scenario.origin.tree)):
         return None
     return describe_equal_client_weights(scenario, int(num_examples.min()), int(num_examples.max()))
+
+
+def names_uniform_weights(value: object, key: str = "") -> bool:
+    """Search all sections, because `weights` may stand in an entry of `compare:` or be an axis of `sweep:`."""
+    if isinstance(value, dict):
+        return any(names_uniform_weights(item, name) for name, item in value.items())
+    if isinstance(value, list):
+        return any(names_uniform_weights(item, key) for item in value)
+    return key.rpartition(".")[2] == "weights" and value == "uniform"
 
 
 def describe_equal_client_weights(scenario: Scenario, smallest: int, largest: int) -> str | None:
@@ -124,6 +134,8 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
             yield ("server", "average_rounds"), "has no effect on gossip, which keeps its own mean over the clients"
     for key, reason in find_ineffective_memory_options(scenario):
         yield ("memory", key), f"has no effect, because {reason}"
+    if isinstance(scenario.personal, LocalOnly) and scenario.client.proximal_mu:
+        yield ("client", "proximal_mu"), "has no effect, because `personal: local` has no global model to stay close to"
     if withheld := explain_withheld_epsilon(scenario):
         yield ("strategy", "dp_delta"), f"no epsilon is reported, because {withheld}"
     if (privacy := scenario.effective_privacy) is not None and privacy.delta is not None:
