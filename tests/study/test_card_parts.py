@@ -412,7 +412,7 @@ def test_progress_ignores_an_earlier_run_and_keeps_one_that_is_ending(tmp_path):
     assert [text.split()[0] for text in messages] == ["0", "10", "50"]
 
 
-def test_stored_bytes_count_only_the_updates_that_a_rule_keeps():
+def test_stored_bytes_count_only_the_updates_that_a_rule_keeps(shipped):
     added = ["fedstale_recent:beta=0", "fedstale_recent:max_age=2"]
     in_turn = "across.rate.0.participation={kind: schedule, cohorts: [[0], [1], [2], [3]]}"
     result, _ = run("card.tune=null", in_turn, add=added, only=["often", "seed=1"])
