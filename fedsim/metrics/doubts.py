@@ -1,12 +1,14 @@
 """A *doubt* is the reason why a run's bias, variance or simulated time may be far off.
 
 Its *subject* is `objective_tv`, `sampling_variance` or `virtual_s`. A summary holds it under `SUBJECT.unreliable`. A
-doubt that is known before the first round is also sent as a notice, because a running run has no summary.
+doubt that is known before the first round is also sent as a notice, because a running run has no summary. The probe has
+a doubt for each rule that it measures, under `probe_marks.TAG.unreliable`.
 """
 
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -15,6 +17,8 @@ from fedsim.metrics.measured.time import VIRTUAL_S
 NOTICE_KINDS = {OBJECTIVE_TV: "unreliable-bias", SAMPLING_VARIANCE: "unreliable-variance", VIRTUAL_S: "unreliable-time"}
 WARM_START = "warm_start"
 """The summary's section, and the kind of notice, for the doubt that the initial weights have seen the test set."""
+PROBE_MARKS: Final = "probe_marks"
+OWN_RULE = "this"
 
 IGNORED_DESIGN = "the run began before release 0.8, and keeps an estimate that ignores its sampling design"
 IGNORED_WORK = "the run began before release 0.8, and does not count the clients' unequal local steps"
@@ -24,6 +28,7 @@ REMEMBERED = (
     "who takes part depends on the earlier rounds, which also shape this method's updates, so the participants are no "
     "fair sample of all clients"
 )
+SAME_PHASE = "the probe draws all cohorts at one point of the cycle, so it counts their change over time as bias"
 UNPLANNED_FAILURES = "clients failed, and the sampling design knows only the failures of `faults`"
 IGNORED_WAITING = (
     "the run began before release 0.10, and counts only the devices' work, without the waiting on its trace"
@@ -35,6 +40,7 @@ OVERRUNS = (
 )
 MIXED_CLOCKS = "this branch and its parent do not both follow the time on a log"
 
+_FROM_DRAWS = re.compile(r"probe_(?:(?:factor_)?(?:bias2|variance)(?:_exact)?|error)(?:\.(.+))?")
 _FROM_INFLUENCE = (OBJECTIVE_TV, "group_weight", "attacker_weight", "weight_by_tenth")
 
 
@@ -47,6 +53,16 @@ def get_subject(metric: str) -> str | None:
     if metric.partition(".")[0] in _FROM_INFLUENCE:
         return OBJECTIVE_TV
     return metric if metric in NOTICE_KINDS else None
+
+
+def get_probed_rule(metric: str) -> str | None:
+    """Return the rule's tag if a metric rests on the cohorts that the probe draws.
+
+    >>> [get_probed_rule(name) for name in ("probe_bias2.fedstale_0.5", "probe_variance", "probe_update_error")]
+    ['fedstale_0.5', 'this', None]
+    """
+    match = _FROM_DRAWS.fullmatch(metric)
+    return None if match is None else match[1] or OWN_RULE
 
 
 def is_held_out_score(metric: str) -> bool:
@@ -62,4 +78,4 @@ def is_held_out_score(metric: str) -> bool:
 
 def suggest_probe(doubt: str, rounds: int) -> str:
     """Add the line that turns the probe on, for about twenty of a run's rounds."""
-    return f"{doubt}; to measure it, add `probe: {{every: {max(1, rounds // 20)}}}` to the scenario"
+    return f"{doubt}; for a measurement, add `probe: {{every: {max(1, rounds // 20)}}}` to the scenario"

@@ -8,17 +8,24 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from fedsim.metrics.doubts import PLAIN_STEPS
+from fedsim.metrics.doubts import OWN_RULE, PLAIN_STEPS, REMEMBERED, SAME_PHASE
 
 MEMORYLESS = frozenset({"full", "bernoulli", "uniform", "groups", "all_of"})
 """The kinds of participation whose cohort does not depend on the earlier ones."""
 
-_KIND = re.compile(r"(groups\..+\.)?participation\.(.+\.)?kind")
+_KIND = re.compile(r"(groups\..+\.)?participation\.(.+\.)?(?<!modulate\.)kind")
+_PHASE = re.compile(r"(groups\..+\.)?participation\.(.+\.)?phase")
 _OWN_LENGTH = re.compile(r"groups\..+\.client\.local_(steps|epochs)")
-_MAY_REMEMBER = re.compile(r"(strategy\.(correction|server_optimizer)|client\.(app|hooks)|personal)(\..+)?")
-_PLAIN_VALUES = {
-    "strategy.name": ("fedavg", "fedprox", "fednova"),
-    "strategy.normalise": ("participants",),
+_MAY_REMEMBER = re.compile(r"(strategy\.correction|client\.(app|hooks)|personal)(\..+)?")
+_PLAIN_RULES = ("fedavg", "fedprox", "fednova", "fedbuff", "fedasync")
+_PLAIN_TAG = re.compile(rf"({'|'.join(_PLAIN_RULES)})(_(uniform|examples|[\d.]+))*(-\d+)?")
+_SERVER_SIDE_RULES = (
+    *("fedau", "fedvarp", "fedstale", "fedstale_recent", "mifa", "fedar", "ca2fl", "ace", "fedstale_async"),
+    *("fedavgm", "fedadam", "fedadagrad", "fedyogi"),
+)
+"""What these rules remember does not enter a client's training."""
+_STATELESS_CLIENTS = {
+    "strategy.name": (*_PLAIN_RULES, *_SERVER_SIDE_RULES),
     "client.work.name": ("sgd",),
     "client.objective.name": ("feddecorr", "fedlc", "fedntd", "fedrs"),
     "uplink.feedback": ("none",),
@@ -31,18 +38,54 @@ def list_kinds(settings: Mapping[str, str]) -> list[str]:
     return [value for key, value in settings.items() if _KIND.fullmatch(key)]
 
 
-def is_plain_averaging(settings: Mapping[str, str]) -> bool:
-    """Return whether the server applies the participants' mean, and neither it nor a client remembers earlier rounds.
+def doubt_variance(
+    settings: Mapping[str, str], probed: str | None = None, *, has_independent_rounds: bool = False
+) -> str | None:
+    """Return a doubt if who takes part is tied to what a rule or its clients remember.
 
-    Only then does the estimate of the variance hold for clients that stay for many rounds. Even a server's momentum,
-    or weights of 1/p, fit the model to those clients enough to halve it.
+    The free estimate takes the participants for a fair sample, and the probe joins the present state to cohorts of
+    other times. Where rounds are linked, both hold only for a plain mean. Even a server's momentum, or weights of 1/p,
+    fit the model to the lasting clients enough to halve the estimate.
 
-    >>> is_plain_averaging({"strategy.name": "fedavg"}), is_plain_averaging({"strategy.name": "fedau"})
-    (True, False)
+    Parameters
+    ----------
+    probed : the tag of a rule that the probe measures, or None for the free estimate.
+    has_independent_rounds : whether the cohorts of a user's process have shown no link between rounds.
+
+    Examples
+    --------
+    >>> settings = {"strategy.name": "fedau", "participation.kind": "markov"}
+    >>> [doubt_variance(settings, probed) is None for probed in (None, "this", "mifa", "fedavg")]
+    [False, False, False, True]
     """
+    if has_independent_rounds or not may_link_rounds(settings):
+        return None
+    if not _is_plain_mean(settings, probed or OWN_RULE) or _may_clients_remember(settings):
+        return REMEMBERED
+    if probed and any(_PHASE.fullmatch(key) and value in ("turns", "inactive") for key, value in settings.items()):
+        return SAME_PHASE
+    return None
+
+
+def may_link_rounds(settings: Mapping[str, str]) -> bool:
+    """Return whether a cohort may depend on the earlier ones."""
+    return settings.get("server.kind") == "buffered" or not MEMORYLESS.issuperset(list_kinds(settings))
+
+
+def _is_plain_mean(settings: Mapping[str, str], tag: str) -> bool:
+    if tag != OWN_RULE:
+        return bool(_PLAIN_TAG.fullmatch(tag))
+    return (
+        settings.get("strategy.name", "fedavg") in _PLAIN_RULES
+        and settings.get("strategy.normalise", "participants") == "participants"
+        and not any(key.startswith("strategy.server_optimizer") for key in settings)
+    )
+
+
+def _may_clients_remember(settings: Mapping[str, str]) -> bool:
     if any(_MAY_REMEMBER.fullmatch(key) and value != "[]" for key, value in settings.items()):
-        return False
-    return all(settings[key] in values for key, values in _PLAIN_VALUES.items() if key in settings)
+        return True
+    return any(settings[key] not in values for key, values in _STATELESS_CLIENTS.items() if key in settings)
 
 
 def has_unequal_work(settings: Mapping[str, str], *, has_equal_sizes: bool) -> bool:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics.doubts import suggest_probe
-from fedsim.metrics.setting_doubts import MEMORYLESS, is_plain_averaging
+from fedsim.metrics.setting_doubts import MEMORYLESS, doubt_variance, may_link_rounds
 from fedsim.participation import Participation
+from fedsim.participation.processes.cyclic import Cyclic
 from fedsim.scenario.checks.needs import check_needs, walk_configs
 from fedsim.scenario.checks.privacy_validity import check_privacy_options
 from fedsim.scenario.checks.probe import check_strategy_supports_probe
@@ -20,13 +23,31 @@ def read_settings(scenario: Scenario, *sections: str) -> dict[str, str]:
     return {key: value for section in flat for key, value in section.items() if value != "null"}
 
 
-def list_remembered_processes(scenario: Scenario) -> list[Participation]:
-    """Return the processes whose cohorts may be tied to what the method remembers."""
+def list_linked_processes(scenario: Scenario) -> list[Participation]:
+    """Return the processes whose cohorts may depend on the earlier ones."""
     parts = (part for _, part in walk_configs(scenario.effective_participation, ()))
-    lasting = [part for part in parts if isinstance(part, Participation) and part.kind not in MEMORYLESS]
-    if lasting and is_plain_averaging(read_settings(scenario, "strategy", "client", "personal", "uplink", "model")):
-        return []
-    return lasting
+    return [part for part in parts if isinstance(part, Participation) and part.kind not in MEMORYLESS]
+
+
+def read_variance_settings(scenario: Scenario) -> dict[str, str]:
+    """Return what `doubt_variance` reads. The whole participation could hold millions of numbers."""
+    settings = {} if scenario.buffered_server is None else {"server.kind": "buffered"}
+    for index, process in enumerate(list_linked_processes(scenario)):
+        settings[f"participation.{index}.kind"] = str(process.kind)
+        if isinstance(process, Cyclic):
+            settings[f"participation.{index}.phase"] = process.phase
+    if may_link_rounds(settings):
+        settings |= read_settings(scenario, "strategy", "client", "personal", "uplink", "model")
+    return settings
+
+
+def mark_probed_rules(
+    scenario: Scenario, tags: Iterable[str], *, has_independent_rounds: bool = False
+) -> dict[str, dict[str, str]]:
+    """Return a summary's section `probe_marks`."""
+    settings = read_variance_settings(scenario)
+    doubts = {tag: doubt_variance(settings, tag, has_independent_rounds=has_independent_rounds) for tag in tags}
+    return {tag: {"unreliable": doubt} for tag, doubt in doubts.items() if doubt}
 
 
 def add_remedy(doubt: str, scenario: Scenario) -> str:

@@ -39,7 +39,7 @@ SPEEDS = [9.0, 5.0, 4.5, 3.0, 20.0, 6.0, 7.0, 0.5] * (N // 8)
 @pytest.fixture(autouse=True)
 def _ignore_what_rules_remember(monkeypatch):
     """These tests fix the stored updates. `test_estimate_in_training.py` lets them follow the cohorts."""
-    monkeypatch.setattr("fedsim.engine.experiment.sampling_variance.list_remembered_processes", lambda scenario: [])
+    monkeypatch.setattr("fedsim.engine.experiment.sampling_variance.doubt_variance", lambda settings: None)
 
 
 @pytest.fixture(autouse=True)

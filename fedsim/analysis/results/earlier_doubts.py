@@ -11,16 +11,21 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WAITING, IGNORED_WORK, REMEMBERED, RESCALED, suggest_probe
+from fedsim.metrics.doubts import (
+    IGNORED_DESIGN,
+    IGNORED_WAITING,
+    IGNORED_WORK,
+    RESCALED,
+    suggest_probe,
+)
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.measured.time import VIRTUAL_S
 from fedsim.metrics.sampling_summary import UNDECLARED, get_section
 from fedsim.metrics.setting_doubts import (
-    MEMORYLESS,
     doubt_gossip_shares,
+    doubt_variance,
     has_unequal_work,
-    is_plain_averaging,
     list_kinds,
 )
 
@@ -53,10 +58,25 @@ def _times_trace(signature: frozenset[tuple[str, str]]) -> bool:
     return has_devices and "trace" in list_kinds(settings) and settings.get("server.kind") != "buffered"
 
 
+def find_probe_doubt(summary: Any, signature: frozenset[tuple[str, str]], tag: str) -> str | None:
+    """Return the doubt about a probed rule. The settings decide for a run that has written no marks, or none yet."""
+    match summary:
+        case {"probe_marks": {**marks}}:
+            mark = marks.get(tag)
+            return str(mark.get("unreliable", "")) if isinstance(mark, Mapping) else None
+    return None if get_section(summary).get("independent_rounds") else _doubt_probe(signature, tag)
+
+
+@lru_cache(maxsize=1_000)
+def _doubt_probe(signature: frozenset[tuple[str, str]], tag: str) -> str | None:
+    return doubt_variance(dict(signature), tag)
+
+
 @lru_cache(maxsize=1_000)
 def _doubt_sample(signature: frozenset[tuple[str, str]]) -> str | None:
     settings = dict(signature)
-    if MEMORYLESS.issuperset(list_kinds(settings)) or is_plain_averaging(settings):
+    doubt = doubt_variance(settings)
+    if doubt is None:
         return None
     rounds = settings.get("rounds", "")
     can_probe = (
@@ -64,7 +84,7 @@ def _doubt_sample(signature: frozenset[tuple[str, str]]) -> str | None:
         and settings.get("participation.select.how", "uniform") == "uniform"
         and settings.keys().isdisjoint(_MAY_EXCLUDE_PROBE)
     )
-    return suggest_probe(REMEMBERED, int(rounds[:10])) if can_probe and rounds.isdecimal() else REMEMBERED
+    return suggest_probe(doubt, int(rounds[:10])) if can_probe and rounds.isdecimal() else doubt
 
 
 def _infer_before_release_0_8(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[str, str]:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.variance_estimate import declare_design
-from fedsim.metrics.doubts import IGNORED_DESIGN, REMEMBERED, UNPLANNED_FAILURES
+from fedsim.metrics.doubts import IGNORED_DESIGN, UNPLANNED_FAILURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import summarize_estimates
+from fedsim.metrics.setting_doubts import doubt_variance
 from fedsim.participation.sampling_design import has_independent_rounds
 from fedsim.plugins.extension_point import is_users
 from fedsim.run_folder.formats.rounds import read_columns
-from fedsim.scenario.doubts import add_remedy, list_remembered_processes
+from fedsim.scenario.doubts import add_remedy, list_linked_processes, mark_probed_rules, read_variance_settings
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 
 MAX_SMALL_COHORTS = 0.1
@@ -31,7 +33,7 @@ def summarize_sampling_variance(
     doubt = find_design_doubt(experiment) or _find_doubt_in_rounds(experiment, plan, folder)
     (estimates,) = read_columns(folder, SAMPLING_VARIANCE)
     section = summarize_estimates(estimates, experiment.rule, plan.assumption, doubt)
-    if doubt is None and "mean" in section and list_remembered_processes(experiment.scenario):
+    if doubt is None and "mean" in section and doubt_variance(read_variance_settings(experiment.scenario)):
         section["independent_rounds"] = True
     return {SAMPLING_VARIANCE: section}
 
@@ -48,13 +50,25 @@ def find_design_doubt(experiment: Experiment) -> str | None:
 
         if IS_AFFECTED["follows_sampling_design"](experiment.scenario):
             return IGNORED_DESIGN
-    if processes := list_remembered_processes(experiment.scenario):
-        # A user's design describes one round, so only the cohorts can show how rounds are linked.
-        is_cleared = all(map(is_users, processes)) and has_independent_rounds(
-            experiment.process, experiment.scenario.rounds
-        )
-        return None if is_cleared else add_remedy(REMEMBERED, experiment.scenario)
+    settings = read_variance_settings(experiment.scenario)
+    if (doubt := doubt_variance(settings)) and not _shows_independent_rounds(experiment):
+        return add_remedy(doubt, experiment.scenario)
     return None
+
+
+def mark_probe(experiment: Experiment, results: Iterable[str]) -> dict[str, dict[str, str]]:
+    """Return the summary's section `probe_marks`, given the keys of its section `probe`."""
+    tags = [key for key in results if key != "round"]
+    return mark_probed_rules(experiment.scenario, tags, has_independent_rounds=_shows_independent_rounds(experiment))
+
+
+def _shows_independent_rounds(experiment: Experiment) -> bool:
+    """A user's design describes one round, so only the cohorts can show how rounds are linked."""
+    scenario = experiment.scenario
+    processes = list_linked_processes(scenario)
+    if scenario.buffered_server is not None or not processes or not all(map(is_users, processes)):
+        return False
+    return has_independent_rounds(experiment.process, scenario.rounds)
 
 
 def _find_doubt_in_rounds(experiment: Experiment, plan: EstimateSamplingVariance, folder: Path) -> str | None:

@@ -11,9 +11,11 @@ import numpy as np
 
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import Vector
+from fedsim.engine.experiment.sampling_variance import mark_probe
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.metrics.doubts import PROBE_MARKS
 from fedsim.metrics.metric import Metric, Round
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
@@ -67,6 +69,10 @@ class Probe(RoundFeature):
             update = record.outcome.update
             error = self._measure_error(np.zeros(self.probe.num_parameters) if update is None else update)
             record.values.setdefault("probe_update_error", error)
+
+    def summarize(self) -> dict[str, Any]:
+        results = self.loop.latest_results.get("probe")
+        return {PROBE_MARKS: mark_probe(self.loop.experiment, results)} if results else {}
 
 
 @dataclass

@@ -11,12 +11,13 @@ from fedsim.analysis.cards.records import RECORDS_FILE, RecordKey, RunRecord, ap
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES, RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun, pluralize
-from fedsim.metrics.doubts import REMEMBERED
+from fedsim.metrics.doubts import PROBE_MARKS, get_probed_rule
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import get_section
+from fedsim.metrics.setting_doubts import doubt_variance
 from fedsim.metrics.sinks.console import format_duration
 from fedsim.scenario.card import Card
-from fedsim.scenario.doubts import list_remembered_processes
+from fedsim.scenario.doubts import mark_probed_rules, read_variance_settings
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.provenance import DataHashes, describe_run, hash_protocol
@@ -177,8 +178,13 @@ class CardJournal:
 
 
 def _mark_estimate(result: RunResult, run: PlannedRun) -> RunResult:
-    """Add the doubt that a view would find in a run's settings, which a record lacks."""
-    section = get_section(result.summary)
-    if "mean" not in section or section.get("independent_rounds") or not list_remembered_processes(run.scenario):
-        return result
-    return replace(result, summary={**result.summary, SAMPLING_VARIANCE: {"unreliable": REMEMBERED, **section}})
+    """Add the doubts that a view would find in a run's settings, which a record lacks."""
+    summary = dict(result.summary)
+    section = get_section(summary)
+    is_cleared = bool(section.get("independent_rounds"))
+    doubt = doubt_variance(read_variance_settings(run.scenario), has_independent_rounds=is_cleared)
+    if doubt and "mean" in section:
+        summary[SAMPLING_VARIANCE] = {"unreliable": doubt, **section}
+    if tags := [*filter(None, map(get_probed_rule, result.curves or ()))]:
+        summary[PROBE_MARKS] = mark_probed_rules(run.scenario, tags, has_independent_rounds=is_cleared)
+    return replace(result, summary=summary)
