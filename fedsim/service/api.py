@@ -95,20 +95,9 @@ class ServiceState:
     def read_run(self, run: str) -> dict[str, Any]:
         """Return a run's details. Raises HTTPException 404 if the id is unknown or malformed."""
         if details := queries.read_run_details(self.find_store(run), run):
-            # A run that writes to this database directly stores its passwords.
+            # Up to release 0.9, a run that wrote to the database directly stored its passwords.
             return details | {name: hide_nested_passwords(details[name]) for name in ("scenario", "summary")}
         raise HTTPException(404, _NO_RUN)
-
-    def reserve_event_stream_slot(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
-        """Count a live-update stream (server-sent events) against the server's limit on open streams, until it ends.
-
-        Raise HTTP 503 if the limit is reached.
-        """
-        if not self.stream_slots.acquire(blocking=False):
-            raise HTTPException(
-                503, f"{MAX_STREAMS} live-update streams are already open; try again later", {"retry-after": "10"}
-            )
-        return dashboard_live_updates.stream_with_cleanup(source, self.stream_slots.release)
 
 
 def build_routes(state: ServiceState) -> APIRouter:
@@ -415,23 +404,36 @@ def _add_client_statistics_routes(router: APIRouter, state: ServiceState) -> Non
 
 def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
-    def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
-        return state.reserve_event_stream_slot(
-            dashboard_live_updates.stream_run_changes(
-                state.find_store(run), run, 400, state.poll_s, state.closing.is_set
+    async def hold_slot() -> AsyncIterator[None]:
+        if not state.stream_slots.acquire(blocking=False):
+            raise HTTPException(
+                503, f"{MAX_STREAMS} live-update streams are already open; try again later", {"retry-after": "10"}
             )
-        )
+        try:
+            yield
+        finally:
+            state.stream_slots.release()
+
+    def open_run_stream(run: str) -> AsyncIterator[ServerSentEvent]:
+        store = state.find_store(run)
+        return dashboard_live_updates.stream_run_changes(store, run, 400, state.poll_s, state.closing.is_set)
+
+    def choose_store(trials: str) -> Store:
+        return state.find_trials(trials).store if trials else state.store
 
     def open_list_stream(trials: Study = "") -> AsyncIterator[ServerSentEvent]:
-        store = state.find_trials(trials).store if trials else state.store
-        return state.reserve_event_stream_slot(
-            dashboard_live_updates.stream_run_list_changes(store, state.poll_s, state.closing.is_set)
-        )
+        return dashboard_live_updates.stream_run_list_changes(choose_store(trials), state.poll_s, state.closing.is_set)
+
+    @router.get("/changes", responses=NOT_FOUND_ERROR)
+    def changes(trials: Study = "") -> dict[str, str]:
+        """Return a `marker` that changes whenever a run starts, advances or ends."""
+        return {"marker": " ".join(map(str, queries.read_run_list_change_marker(choose_store(trials))))}
 
     @router.get(
         "/stream",
         responses=declare_error_responses_as_json({**API_ERRORS, **NOT_FOUND_ERROR}),
         response_class=EventSourceResponse,
+        dependencies=[Depends(hold_slot)],
     )
     async def stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_list_stream)],
@@ -444,6 +446,7 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
         "/runs/{run}/stream",
         responses=declare_error_responses_as_json({**API_ERRORS, **NOT_FOUND_ERROR}),
         response_class=EventSourceResponse,
+        dependencies=[Depends(hold_slot)],
     )
     async def run_stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(open_run_stream)],

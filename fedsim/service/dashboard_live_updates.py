@@ -1,10 +1,10 @@
-"""Server-sent events that keep the dashboard up to date: first a snapshot, then each new value exactly once."""
+"""Server-sent events for programs that follow runs: first a snapshot, then each new value exactly once."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import anyio
 from anyio.to_thread import run_sync
@@ -21,8 +21,6 @@ from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.tenths import is_tenth
 from fedsim.store import queries
 from fedsim.store.database import Store
-
-T = TypeVar("T")
 
 MAX_TAGGED = 200
 PHASE_METRICS = (
@@ -160,14 +158,3 @@ def _build_run_progress_payload(now: tuple[str, int, float]) -> dict[str, Any]:
 
 def _build_server_sent_event(name: str, content: dict[str, Any]) -> ServerSentEvent:
     return ServerSentEvent(event=name, raw_data=json.dumps(content, allow_nan=False, separators=(",", ":")))
-
-
-async def stream_with_cleanup(
-    source: AsyncIterator[ServerSentEvent], on_end: Callable[[], None]
-) -> AsyncIterator[ServerSentEvent]:
-    """Yield the events of `source`, and call `on_end` when the stream ends for any reason."""
-    try:
-        async for event in source:
-            yield event
-    finally:
-        on_end()

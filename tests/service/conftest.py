@@ -117,10 +117,10 @@ def free_port() -> int:
 
 
 @contextmanager
-def listening(store: Store, access: AccessRules | None = None) -> Iterator[str]:
-    """Run the service in a thread, on a free local port, and yield its address."""
+def listening(store: Store, access: AccessRules | None = None, port: int = 0) -> Iterator[str]:
+    """Run the service in a thread, by default on a free local port, and yield its address."""
     server = Server(create_app(store, access, poll_s=0.05))
-    with open_listening_socket("127.0.0.1", 0) as opened:
+    with open_listening_socket("127.0.0.1", port) as opened:
         thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
         thread.start()
         address = f"http://127.0.0.1:{opened.getsockname()[1]}"

@@ -1,7 +1,11 @@
 """Server-sent events: a snapshot, and then each change once."""
 
+import gc
 import json
+import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 
 import httpx
@@ -9,7 +13,7 @@ import pytest
 
 from fedsim.metrics import Evaluated, RolledBack, RunEnded
 from fedsim.store.database import Store
-from tests.service.conftest import complete_run, evaluated, round_done, run_started
+from tests.service.conftest import complete_run, evaluated, listening, round_done, run_started
 
 pytestmark = pytest.mark.slow
 
@@ -90,3 +94,26 @@ def test_run_list_stream_reports_every_change(address: str, store: Store) -> Non
         assert next(changes) == ("changed", {"runs": 1})
         store.write([round_done("a", 1)])
         assert next(changes) == ("changed", {"runs": 1})
+
+
+@pytest.mark.parametrize("path", ["/api/stream", "/api/runs/a/stream"])
+def test_a_stream_that_is_left_before_its_first_event_frees_its_slot(store, path, monkeypatch, request):
+    monkeypatch.setattr("fedsim.service.api.MAX_STREAMS", 1)
+    store.write([run_started("a")])
+    # An idle service hardly ever collects garbage.
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    with listening(store) as address, httpx.Client(base_url=address, timeout=120) as client:
+        for _ in range(10):
+            with closing(HTTPConnection(address.removeprefix("http://"))) as connection:
+                connection.request("GET", path)
+            client.get("/healthz")
+        deadline = time.monotonic() + 60
+        while True:
+            with client.stream("GET", path) as first:
+                if first.status_code == 200:
+                    with client.stream("GET", path) as second:
+                        assert second.status_code == 503
+                    break
+            assert time.monotonic() < deadline
+            time.sleep(0.05)

@@ -1,5 +1,5 @@
 // Plotly charts in the colors of the current theme. Plotly is loaded when the first chart is drawn.
-import { h, svg, downloadFile } from "./dom.js";
+import { h, svg, downloadFile, RETRY_MS } from "./dom.js";
 
 const COLORS = 8; // look.css has the palette: the colors --cK and the dashes --dK
 const charts = new Set();
@@ -21,10 +21,10 @@ function withOpacity(hex, opacity) {
 }
 
 function plotly() {
-  loading ??= new Promise((resolve, reject) => {
+  loading ??= new Promise(function request(resolve) {
     const script = h("script", { src: "static/plotly.min.js" });
     script.addEventListener("load", () => resolve(window.Plotly));
-    script.addEventListener("error", () => reject(new Error("The chart library could not be loaded.")));
+    script.addEventListener("error", () => { script.remove(); setTimeout(request, RETRY_MS, resolve); });
     document.head.append(script);
   });
   return loading;

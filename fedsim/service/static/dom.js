@@ -1,5 +1,7 @@
 // DOM helpers. Strings always become text nodes, so a run's name cannot inject markup.
 
+export const RETRY_MS = 2000;
+
 export function h(tag, attributes = {}, ...children) {
   const node = fill(document.createElement(tag), attributes);
   node.append(...children.flat().filter((child) => child !== null && child !== undefined && child !== false));
@@ -43,7 +45,8 @@ export function offer(select, options, chosen) {
   if (select.value !== chosen) select.value = chosen;
 }
 
-// Keep a page current. `show` takes what `read` fetched, and returns whether a run is still training.
+// Keep a page current. `show` takes what `read` fetched, and returns whether that may still change.
+// Pages poll, because a stream would hold one of the six connections that a browser shares among all tabs.
 export function follow(read, show, fail) {
   let latest = 0;
   let timer;
@@ -55,7 +58,7 @@ export function follow(read, show, fail) {
     const isLive = error ? (fail(error), !(error.status < 500)) : show(content);
     showConnectionState(isLive ? (error ? "reconnecting" : "live") : "", Boolean(error));
     // A slow answer lengthens the pause, so that watching takes little from the training.
-    if (isLive) timer = setTimeout(load, Math.max(1000, 5 * (performance.now() - start)));
+    if (isLive) timer = setTimeout(load, error ? RETRY_MS : Math.max(1000, 5 * (performance.now() - start)));
   }
   load();
   return { load, close: () => { latest++; clearTimeout(timer); showConnectionState(""); } };
@@ -79,22 +82,34 @@ async function clickFinished() {
   }
 }
 
-// Fetch JSON. On failure, throw an Error with a message for the user.
-export async function fetchJson(path) {
+// The number of requests that have failed for a reason that may pass.
+export let outages = 0;
+
+// Fetch JSON. On failure, throw an Error with a message for the user, and a `status` if the service itself gave one.
+export async function fetchJson(path, timeoutMs = 300000) {
+  try {
+    return await requestJson(path, timeoutMs);
+  } catch (error) {
+    if (!(error.status < 500)) outages++;
+    throw error;
+  }
+}
+
+async function requestJson(path, timeoutMs) {
   let response;
   try {
-    response = await fetch(path, { headers: { accept: "application/json" } });
+    response = await fetch(path, { headers: { accept: "application/json" }, signal: AbortSignal.timeout(timeoutMs) });
   } catch {
     throw new Error("The service does not answer. Is `fedsim serve` still running?");
   }
   if (response.status === 401) throw new Error("The service requires a token. Reload this page to enter it.");
-  const content = await response.json().catch(() => ({}));
+  const content = await response.json().catch(() => undefined);
   await clickFinished();
-  if (!response.ok) {
-    const detail = Array.isArray(content.detail) ? content.detail.map((one) => `${one.at}: ${one.problem}`).join("; ") : content.detail;
-    throw Object.assign(new Error(detail || `The service returned status ${response.status}.`), { status: response.status });
-  }
-  return { content, total: Number(response.headers.get("x-total-count") ?? NaN) };
+  if (response.ok && content !== undefined) return { content, total: Number(response.headers.get("x-total-count") ?? NaN) };
+  // While the service is down, a proxy may answer with a page of its own and any status.
+  if (!content?.detail) throw new Error(`The service or its proxy returned no data (status ${response.status}).`);
+  const detail = Array.isArray(content.detail) ? content.detail.map((one) => `${one.at}: ${one.problem}`).join("; ") : content.detail;
+  throw Object.assign(new Error(detail), { status: response.status });
 }
 
 export function buildQuery(values) {

@@ -1,11 +1,12 @@
 // The list of runs. Its whole view is in the address, so it can be reloaded and shared.
-import { announce, buildQuery, errorNotice, fetchJson, h, redraw, showConnectionState, openStorage } from "./dom.js";
+import { announce, buildQuery, errorNotice, fetchJson, follow, h, openStorage, outages, redraw } from "./dom.js";
 import { formatInteger } from "./format.js";
 import { listCharts } from "./list_charts.js";
 import { listControls } from "./list_controls.js";
 import { listTable } from "./list_table.js";
 
 const PAGE = 50;
+const POLL_TIMEOUT_MS = 30000;
 const MAX_COMPARED_RUNS = 200; // the same limit as in api.py
 const TEXTS = ["text", "status", "sort", "offset", "y", "variance", "clients", "charts", "smooth", "trials"];
 const LISTS = ["where", "by", "column", "pick"];
@@ -103,22 +104,18 @@ export function showList(main, params) {
     change({ pick });
   }
 
-  // A refresh waits for the one before it, so that a large store that keeps changing is still shown.
-  let refreshing = Promise.resolve();
-  let isQueued = false;
-  const source = new EventSource(`api/stream?${buildQuery({ trials: view.trials })}`);
-  source.addEventListener("changed", () => {
-    if (isQueued) return;
-    isQueued = true;
-    refreshing = refreshing.then(async () => {
-      isQueued = false;
-      if (!closed) await load();
-      await new Promise((resolve) => setTimeout(resolve, 1000));
-    });
-  });
-  source.addEventListener("open", () => showConnectionState("live"));
-  source.addEventListener("error", () => { showConnectionState("reconnecting", true); if (!list) load(); });
-  return () => { closed = true; source.close(); charts.close(); showConnectionState(""); };
+  let loadedState = "";
+  async function refresh() {
+    const { content } = await fetchJson(`api/changes?${buildQuery({ trials: view.trials })}`, POLL_TIMEOUT_MS);
+    // After an outage, a part of the page may be missing although no run has changed.
+    const state = `${content.marker} ${outages}`;
+    if (closed || state === loadedState) return;
+    loadedState = state;
+    await load();
+  }
+
+  const page = follow(refresh, () => true, (error) => (!list || error.status < 500) && showError(error));
+  return () => { closed = true; page.close(); charts.close(); };
 }
 
 function empty(view) {
