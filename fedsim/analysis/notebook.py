@@ -15,9 +15,10 @@ from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.table import Table
-from fedsim.metrics.declarations import read_declaration, select_metrics
+from fedsim.metrics.catalog import read_catalog
+from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
-from fedsim.metrics.registry import MAIN_METRICS, format_unit, get_display_name
+from fedsim.metrics.registry import MAIN_METRICS, format_unit
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.store.run_folders import describe_run
 
@@ -44,10 +45,12 @@ def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     if parent := summary.get("parent"):
         facts["branch of"] = f"{parent['run']}, after round {parent['round']}"
     rows = [(name, str(value)) for name, value in facts.items() if value is not None]
+    catalog = read_catalog([summary])
     for name, value in summary.get("final", {}).items():
         if name != "round":
-            text = f"{float(value):.5g} {format_unit(name)}".rstrip() if is_measured(name, summary) else NOT_MEASURED
-            rows.append((get_display_name(name, read_declaration(name, [summary])), text))
+            unit = format_unit(name, catalog.define(name))
+            text = f"{float(value):.5g} {unit}".rstrip() if is_measured(name, summary) else NOT_MEASURED
+            rows.append((catalog.get_title(name), text))
     if baseline := describe_naive_forecast(summary.get(FORECAST)):
         rows.append(("baseline", baseline))
     return render_html(Table(str(summary.get("name", "")), ("", ""), tuple(rows)))

@@ -19,16 +19,17 @@ from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.flower.deployment import Deployment
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.declarations import record_declarations
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
-from fedsim.metrics.registry import accept_metric_names
 from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.rounds import read_columns, read_round_events
 from fedsim.run_folder.formats.summary import peak_rss_bytes
+from fedsim.scenario.plugins import build_run_catalog
 from fedsim.server.base import RoundResult
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.store.service_sink import check_service_token
@@ -80,9 +81,10 @@ class Reporter:
         hide_log(path, scenario.metrics.sinks)
         sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
-        self._csv = deployment.folder.open_rounds((*COLUMNS, spread))
+        self._catalog = build_run_catalog(scenario)
+        self._csv = deployment.folder.open_rounds((*COLUMNS, spread), self._catalog)
         self._csv.remove_rounds_after(deployment.rounds)
-        self._recorder = RunEventRecorder(sinks, EventLog(path))
+        self._recorder = RunEventRecorder(sinks, EventLog(path), self._catalog)
         text = json.dumps(settings["scenario"], indent=1)
         count = deployment.population.num_clients
         self._recorder.emit(RunStarted(**self._description, num_clients=count, rounds=num_rounds, scenario=text))
@@ -123,7 +125,7 @@ class Reporter:
         evaluation = self._split_off_evaluation(round, values)
         if outcome is not None:
             values |= self._measure(outcome)
-            accept_metric_names(outcome.diagnostics.values)
+            self._catalog.returned.update(outcome.diagnostics.values)
             self._csv.rewrite_file_if_missing()
             self._csv.add_columns({*values, *evaluation})
             self._csv.add(round, values | evaluation)
@@ -186,6 +188,7 @@ class Reporter:
         # A float64 model may exceed the float32 in which it is hashed.
         with np.errstate(over="ignore"):
             params_hash = hash_params(params) if error is None else None
+        declarations = record_declarations(self._catalog, self._final)
         summary = {
             **self._description,
             "status": status,
@@ -195,6 +198,7 @@ class Reporter:
             "schedule_hash": self.deployment.schedule_hash,
             "params_sha256": params_hash,
             "final": self._final,
+            **({"declared_metrics": declarations} if declarations else {}),
             **self._summarize_variance(),
             "timing": summarize_timing({"round_s": self._seconds}, 0.0),
             "peak_rss_bytes": peak_rss_bytes(),

@@ -19,8 +19,8 @@ from fedsim.flower.rounds import DeployedStrategy
 from fedsim.flower.updates import StoredUpdates
 from fedsim.flower.wrappers import NoiseWrapper
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import is_built_in_metric
 from fedsim.plugins.extension_point import PluginConfig
+from fedsim.scenario.plugins import build_run_catalog
 from fedsim.server.base import RoundResult
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.strategy import RuleStrategy
@@ -57,7 +57,8 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
     def _prepare_folder(self, deployment: Deployment) -> EstimateSamplingVariance | str | None:
         self.steps = tuple(step for step in self.steps if not isinstance(step, EstimateSamplingVariance))
         variance = None
-        if deployment.settings[SAMPLING_VARIANCE] and is_built_in_metric(SAMPLING_VARIANCE):
+        catalog = build_run_catalog(deployment.scenario)
+        if deployment.settings[SAMPLING_VARIANCE] and catalog.is_built_in(SAMPLING_VARIANCE):
             population = replace(self.population, layout=self.layout)
             nobody = self._add_context(self._state, Cohort(1, np.zeros(0, np.int64)))
             # If the server asks everybody, only the nodes' own absences vary the cohort.

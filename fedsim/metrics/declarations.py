@@ -5,17 +5,17 @@ A run's summary records the declarations of custom metrics, because the process 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
+from math import isfinite
 from typing import Any, get_args
 
-from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.metric import RESULT, EvaluatedModel, Metric, Output, Reduction
-from fedsim.metrics.registry import METRICS, get_metric_or_placeholder, is_built_in_metric, is_custom_metric
-from fedsim.metrics.sampling_summary import get_section
+from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.metric import RESULT, Metric, Output
+from fedsim.metrics.registration import BUILT_IN
+from fedsim.task.plugin import CustomMetric
 
-DECLARATIONS_KEY = "declared_metrics"
+_SHARED = MetricCatalog()
 _CUSTOM = "custom metrics"
 _PER_CLIENT = "per-client metrics"
 _REQUESTED = "requested metrics"
@@ -33,14 +33,19 @@ RANKED_ON_REQUEST = frozenset({"update_variance"})
 def is_shown(metric: Metric, output: Output) -> bool:
     """Return whether an output shows a metric without being asked."""
     if metric.shown_in is None:
-        return output in RESULT and not metric.tagged and not is_built_in_metric(metric.name)
+        return output in RESULT and not metric.tagged and not _is_built_in(metric)
     return output in metric.shown_in
+
+
+def _is_built_in(metric: Metric) -> bool:
+    # Views change a metric's title and direction, but not its meaning.
+    return metric.name in BUILT_IN and metric.meaning == BUILT_IN[metric.name].meaning
 
 
 def select_metrics(
     names: Iterable[str],
     output: Output,
-    define: Callable[[str], Metric] = get_metric_or_placeholder,
+    define: Callable[[str], Metric] = _SHARED.define,
     requested: Sequence[str] = (),
 ) -> list[str]:
     """Return those of the reported `names` that an output shows, and the `requested` ones, most important first.
@@ -59,59 +64,36 @@ def select_metrics(
             return _COLUMN_ORDER.index(_REQUESTED)
         kinds = [pattern for pattern in _COLUMN_ORDER if fnmatchcase(name, pattern)]
         kinds += [_PER_CLIENT] if name.startswith(("client_", "personal_", "last_seen_")) else []
-        kinds += [_CUSTOM] if is_custom_metric(name) else []
+        kinds += [_CUSTOM] if _SHARED.is_custom(name) else []
         return _COLUMN_ORDER.index(kinds[0]) if kinds else len(_COLUMN_ORDER)
 
     return sorted(dict.fromkeys([*shown, *requested]), key=find_position)
 
 
-def record_declarations() -> dict[str, Any]:
-    """Return the entry of a run's summary that declares the custom metrics, if there are any."""
-    declarations = {
-        name: {
+def record_directions(catalog: MetricCatalog, reported: Iterable[str]) -> dict[str, str]:
+    """Return a summary's `better`: the direction of each metric that another process may not know."""
+    names = [name for name in (*catalog.registered, *reported) if "." in name or not catalog.is_built_in(name)]
+    return {name: better for name in names if (better := catalog.define(name).better)}
+
+
+def record_declarations(catalog: MetricCatalog, reported: Iterable[str]) -> dict[str, dict[str, Any]]:
+    """Return a summary's `declared_metrics`: the custom metrics, with those that follow from a custom task metric."""
+    metrics = [metric for name, metric in catalog.registered.items() if not catalog.is_built_in(name)]
+    if any(isinstance(metric, CustomMetric) for metric in catalog.task_metrics.values()):
+        metrics += [found for name in reported if (found := catalog.find(name)) and found != _SHARED.find(name)]
+    return {
+        metric.name: {
             "title": metric.title,
             "meaning": metric.meaning,
             "shown_in": [output for output in get_args(Output) if is_shown(metric, output)],
             "model": metric.model,
             "over_rounds": metric.over_rounds,
+            "unit": metric.unit,
+            "better": metric.better,
+            "tagged": metric.tagged,
+            "reproducible": metric.reproducible,
+            "signed": metric.signed,
+            "most": float(metric.most) if isfinite(metric.most) else None,
         }
-        for name, metric in METRICS.items()
-        if not is_built_in_metric(name)
+        for metric in metrics
     }
-    return {DECLARATIONS_KEY: declarations} if declarations else {}
-
-
-def read_declaration(name: str, summaries: Iterable[Any]) -> Metric:
-    """Return a metric as these runs declared it. Summaries that were sent to a service can have any form."""
-    metric = get_metric_or_placeholder(name)
-    is_built_in = is_built_in_metric(name)
-    if is_built_in and name == SAMPLING_VARIANCE:
-        summaries = list(summaries)
-        # A run that has ended says whether the metric of this name is fedsim's.
-        if all(summaries) and summaries and not any(map(get_section, summaries)):
-            metric = Metric(name, "1", "a custom metric of the run", signed=True, shown_in=RESULT)
-            is_built_in = False
-    if not is_built_in:
-        for summary in summaries:
-            better = _get(_get(summary, "better"), metric.name)
-            if better in ("higher", "lower") and better != metric.better:
-                metric = replace(metric, better=better)
-            declared = _get(_get(summary, DECLARATIONS_KEY), metric.name)
-            if (
-                isinstance(_get(declared, "shown_in"), list)
-                and declared.get("model") in (None, *get_args(EvaluatedModel))
-                and declared.get("over_rounds") in get_args(Reduction)
-            ):
-                return replace(
-                    metric,
-                    title=str(declared.get("title", "")),
-                    meaning=str(declared.get("meaning", "")),
-                    shown_in=tuple(declared["shown_in"]),
-                    model=declared.get("model"),
-                    over_rounds=declared["over_rounds"],
-                )
-    return metric
-
-
-def _get(section: Any, key: str) -> Any:
-    return section.get(key) if isinstance(section, Mapping) else None

@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone
-from fedsim.metrics.registry import check_metrics_registered
 from fedsim.metrics.sinks.base import Sink
 from fedsim.plugins.errors import locate_error_in_user_code
 
@@ -38,7 +38,8 @@ class Log(Protocol):
 class RunEventRecorder:
     """Delivers a run's events to its sinks, such as the database. Use it as a context manager, or call `close`."""
 
-    def __init__(self, sinks: Sequence[Sink], log: Log | None = None) -> None:
+    def __init__(self, sinks: Sequence[Sink], log: Log | None = None, catalog: MetricCatalog | None = None) -> None:
+        self._catalog = catalog or MetricCatalog()
         self._log = log
         self._threads = [_SinkThread(sink) for sink in sinks]
         self._known: set[str] = set()
@@ -56,7 +57,8 @@ class RunEventRecorder:
         """
         # Every round reports the same names, so each name is checked only once.
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
-            check_metrics_registered(event.values)
+            for name in event.values.keys() - self._known:
+                self._catalog.require(name)
             self._known.update(event.values)
         if self._log is not None:
             self._log.append(event)

@@ -8,8 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fedsim.metrics.declarations import read_declaration
-from fedsim.metrics.registry import get_metric_or_placeholder
+from fedsim.metrics.catalog import read_catalog
 
 NOT_MEASURED = "not measured"
 
@@ -30,6 +29,10 @@ def is_measured(metric: str, summary: Any) -> bool:
     [False, True]
     """
     privacy = summary.get("privacy") if isinstance(summary, Mapping) else None
-    if isinstance(privacy, Mapping) and privacy.get("withheld") and "privacy" in get_metric_or_placeholder(metric).when:
+    if (
+        isinstance(privacy, Mapping)
+        and privacy.get("withheld")
+        and "privacy" in read_catalog([summary]).define(metric).when
+    ):
         return False
-    return not is_global_model_untrained(summary) or read_declaration(metric, [summary]).model != "global"
+    return not is_global_model_untrained(summary) or read_catalog([summary]).define(metric).model != "global"

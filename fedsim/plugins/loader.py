@@ -13,6 +13,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.machinery import ModuleSpec
@@ -21,6 +22,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from fedsim.compat import find_module
+from fedsim.plugins import registrations
 from fedsim.plugins.import_scanning import find_imports
 from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
@@ -70,7 +72,9 @@ class _UserModuleLoader:
                 **vars(builtins),
                 "__import__": _make_plugin_import_function(root, self._source.script_package),
             }
-        exec(self.get_code(self._name), module.__dict__)
+        with registrations.collecting() as registered:
+            exec(self.get_code(self._name), module.__dict__)
+        registrations.assign(self._source.path, registered)
 
     def get_code(self, name: str) -> CodeType:
         """Compile the source code of a plugin module, and return the code object for Python's import system."""
@@ -162,7 +166,8 @@ def _make_plugin_import_function(root: str, beside: str) -> Any:
         if local_name is not None:
             module = builtins.__import__(f"{local_name}{dot}{rest}", globals, locals, fromlist or ("__name__",), 0)
             return module if fromlist else sys.modules[local_name]  # `import a.b` binds a
-        module = builtins.__import__(name, globals, locals, fromlist or (), level)
+        with nullcontext() if level else registrations.suspended():
+            module = builtins.__import__(name, globals, locals, fromlist or (), level)
         return _PluginImportlib(root, beside) if module is importlib else module
 
     return import_locally
@@ -184,7 +189,10 @@ class _PluginImportlib(ModuleType):
         local_name = (
             _resolve_user_module_name(*self._where, top_name) if top_name else None
         )  # a relative name begins with its dot
-        return importlib.import_module(name if local_name is None else f"{local_name}{dot}{rest}", package)
+        if local_name is not None:
+            return importlib.import_module(f"{local_name}{dot}{rest}", package)
+        with registrations.suspended() if top_name else nullcontext():
+            return importlib.import_module(name, package)
 
 
 def _resolve_user_module_name(root: str, beside: str, top_name: str) -> str | None:
@@ -193,7 +201,7 @@ def _resolve_user_module_name(root: str, beside: str, top_name: str) -> str | No
     if folder is not None:
         dotted = folder.resolve_top_level_import(top_name)
         return dotted and folder.get_full_module_name(dotted)
-    sibling = [f"{root}.{beside}.{top_name}"] if beside and not _is_installed_module(top_name) else []
+    sibling = [f"{root}.{beside}.{top_name}"] if beside and not is_installed_module(top_name) else []
     return next((name for name in (*sibling, f"{root}.{top_name}") if name in _finder.received), None)
 
 
@@ -250,7 +258,7 @@ class ModuleFolder:
             self.script_package
             and top_name != "fedsim"
             and self._contains_module(sibling, top_name)
-            and not _is_installed_module(top_name)
+            and not is_installed_module(top_name)
         ):
             return sibling
         return top_name if self.has_module(top_name) else None
@@ -352,7 +360,7 @@ def is_module_importable(top_name: str) -> bool:
         return False
 
 
-def _is_installed_module(top_name: str) -> bool:
+def is_installed_module(top_name: str) -> bool:
     """Return whether a module name belongs to the standard library or to an installed package."""
     if top_name in sys.stdlib_module_names:
         return True

@@ -20,16 +20,19 @@ from typing import Any, Literal
 
 from fedsim.compat.type_hints import evaluate_annotations
 from fedsim.core.config.input_files import resolve_path
+from fedsim.plugins import registrations
 from fedsim.plugins.dataset_hash import hash_examples, hash_subset_of_examples
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
 from fedsim.plugins.loader import (
+    PACKAGE,
     ModuleFolder,
     ModuleSource,
     find_import_root,
     get_module_folder,
     get_module_folder_for_file,
     import_from_folder,
+    is_installed_module,
     is_module_importable,
     locate_user_module,
     register_transferred_source_code,
@@ -112,6 +115,7 @@ class PluginRef:
     def __post_init__(self) -> None:
         evaluate_annotations(self.target)
         keep_fork_as_default()
+        registrations.mark_as_latest([str(file) for file in self.files.values()])
 
     @property
     def is_covered_by_run_hash(self) -> bool:
@@ -179,7 +183,7 @@ def _unpickle_plugin_ref(
     folder: str,
 ) -> PluginRef:
     register_transferred_source_code(sources)
-    target = _get_plugin_from_module(importlib.import_module(module), name, module)
+    target = _get_plugin_from_module(_import_named_module(module), name, module)
     return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
@@ -304,12 +308,30 @@ def _load_plugin_from_module(reference: str, folder: str) -> PluginRef:
                 return _build_ref_to_user_file(
                     reference, _get_plugin_from_module(module, name, dotted, dotted), local, dotted, name
                 )
-    module = _import_or_raise_plugin_error(partial(importlib.import_module, dotted), reference)
+    module = _import_or_raise_plugin_error(partial(_import_named_module, dotted), reference)
     home = _find_import_root(module)
     files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
     return PluginRef(
         reference, _get_plugin_from_module(module, name, dotted, dotted), files, dotted, name, import_folder=home
     )
+
+
+def _import_named_module(dotted: str) -> ModuleType:
+    """Import a module, and attribute what it registers to its files, unless it is an installed library."""
+    top = dotted.partition(".")[0]
+    if dotted in sys.modules or top in (PACKAGE, "fedsim") or is_installed_module(top):
+        return importlib.import_module(dotted)
+    before = set(sys.modules)
+    with registrations.collecting() as registered:
+        module = importlib.import_module(dotted)
+    if registered:
+        home = _find_import_root(module)
+        sources = home.collect_source_code(dotted) if home else {}
+        # Python's own loader does not say which of the new modules has registered.
+        files = [source.path for name, source in sources.items() if source.path and name not in before]
+        for file in (str(module.__file__), *files):
+            registrations.assign(file, registered)
+    return module
 
 
 def _import_or_raise_plugin_error(importing: Callable[[], Any], what: str) -> Any:

@@ -23,6 +23,7 @@ from fedsim.core.run_files import (
     SUMMARY_FILE,
 )
 from fedsim.core.state_serialization import save_arrays
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.run_folder.backup import RunResultsBackup
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.event_log import reveal_log
@@ -101,9 +102,9 @@ class RunFolder:
         """Write the scenario, without which a run cannot be resumed."""
         atomic_write(self.get_path(SCENARIO_FILE), text.encode())
 
-    def open_rounds(self, columns: Sequence[str]) -> RoundsCsvWriter:
+    def open_rounds(self, columns: Sequence[str], catalog: MetricCatalog | None = None) -> RoundsCsvWriter:
         """Open the tables of the rounds, to append to them."""
-        return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns)
+        return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns, catalog)
 
     def write_summary(self, summary: Mapping[str, Any], *, checksums: bool = True) -> dict[str, Any]:
         """Mark the run as ended, and return the summary as written, with the `checksums` of all other files."""

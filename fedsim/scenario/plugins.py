@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
+from fedsim.metrics.catalog import MetricCatalog, build_catalog
 from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import hash_object_contents
@@ -26,6 +28,19 @@ _objects_by_run: dict[str, ObjectFingerprints] = {}
 def find_plugins(scenario: Scenario) -> dict[str, PluginRef]:
     """Return a dict that maps each dotted scenario key that names a plugin to that plugin."""
     return {key: config.plugin_ref for key, config in _find_plugin_configs(scenario, ())}
+
+
+def build_run_catalog(scenario: Scenario) -> MetricCatalog:
+    """Return the catalog of the metrics that a run of this scenario can report."""
+    files = []
+    for plugin in find_plugins(scenario).values():
+        # An instance, or a subclass in a notebook, has no files of its own.
+        cls = plugin.target if isinstance(plugin.target, type) else type(plugin.target)
+        for name in (plugin.module, *(base.__module__ for base in cls.__mro__)):
+            if name in sys.modules and (file := vars(sys.modules[name]).get("__file__")):
+                files.append(file)
+        files += map(str, plugin.files.values())
+    return build_catalog(scenario.task, files)
 
 
 def list_plugin_classes(scenario: Scenario) -> list[type]:

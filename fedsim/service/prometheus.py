@@ -12,7 +12,7 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 from sqlalchemy import func, select
 
-from fedsim.metrics import METRICS
+from fedsim.metrics.registration import BUILT_IN
 from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.queries import RUNS, read_latest_metric_values, read_metric_curves
@@ -105,5 +105,5 @@ class _RunMetricsCollector(Collector):
 
 
 def _format_help_text(name: str) -> str:
-    metric = METRICS[name]
+    metric = BUILT_IN[name]
     return metric.meaning if metric.unit == "1" else f"{metric.meaning} ({metric.unit})"

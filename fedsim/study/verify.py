@@ -34,7 +34,7 @@ from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
-from fedsim.metrics.registry import get_metric_definition
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.run_folder.checksums import are_checksums_current, find_damaged_files
 from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client_models, have_same_client_models
@@ -167,7 +167,7 @@ def _rerun_rounds_and_compare(
         new_summary = session.run()
         corrected = set() if past.first_format is None else list_corrected_counts(past.scenario, past.first_format)
         result = _compare_original_and_repeat(
-            first, last, new_summary, folder, out, corrected, has_old_format=past.began_in_old_format
+            first, last, new_summary, folder, out, corrected, session.catalog, has_old_format=past.began_in_old_format
         )
         remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
         remarks += warnings
@@ -241,6 +241,7 @@ def _compare_original_and_repeat(
     folder: Path,
     out: Path,
     corrected: Collection[str],
+    catalog: MetricCatalog,
     *,
     has_old_format: bool,
 ) -> ReproducibilityCheckResult:
@@ -265,7 +266,9 @@ def _compare_original_and_repeat(
         compared.append("the clients' models")
         if not have_same_client_models(folder, out):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
-    lines = list(_diff_round_metrics(folder, out, first.round, last.round, corrected, has_old_format=has_old_format))
+    lines = list(
+        _diff_round_metrics(folder, out, first.round, last.round, corrected, catalog, has_old_format=has_old_format)
+    )
     return ReproducibilityCheckResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
@@ -339,7 +342,14 @@ def _get_dtype_shape_and_bytes(array: npt.NDArray[Any]) -> tuple[object, ...]:
 
 
 def _diff_round_metrics(
-    before: Path, now: Path, first: int, last: int, corrected: Collection[str], *, has_old_format: bool
+    before: Path,
+    now: Path,
+    first: int,
+    last: int,
+    corrected: Collection[str],
+    catalog: MetricCatalog,
+    *,
+    has_old_format: bool,
 ) -> Iterator[str]:
     """Compare the per-round metrics (rounds.csv) of a run and its repetition, and yield a message for each difference.
 
@@ -352,7 +362,7 @@ def _diff_round_metrics(
         right = new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
         names = [name for name in (left if has_old_format and left else {**left, **right}) if name not in corrected]
-        for name in (name for name in names if _is_reproducible(name, has_old_format=has_old_format)):
+        for name in (name for name in names if _is_reproducible(name, catalog, has_old_format=has_old_format)):
             values = left.get(name, ""), right.get(name, "")
             if values[0] != values[1] and not (
                 has_old_format and name == "dp_epsilon" and _is_saved_epsilon_still_valid(*values)
@@ -360,8 +370,8 @@ def _diff_round_metrics(
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
 
 
-def _is_reproducible(name: str, *, has_old_format: bool) -> bool:
-    metric = get_metric_definition(name)
+def _is_reproducible(name: str, catalog: MetricCatalog, *, has_old_format: bool) -> bool:
+    metric = catalog.find(name)
     if metric is None:  # A plugin returned it. The suffix marks seconds.
         return not (has_old_format or name.endswith("_s"))
     return metric.reproducible

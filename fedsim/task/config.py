@@ -69,7 +69,7 @@ class LearningTask:
     """
 
     def __post_init__(self) -> None:
-        # Stop conditions and reports look metrics up by name.
+        # The checks of a scenario and public functions look metrics up by name.
         metrics.configured_metrics.update(zip(self.metric_names, self.metrics or (), strict=True))
 
     @property

@@ -8,8 +8,9 @@ import pytest
 import fedsim
 from fedsim.compat.tables import FIRST_METRICS
 from fedsim.core import PersonalMethod
-from fedsim.metrics import METRICS, Metric, register
-from fedsim.metrics.registry import is_built_in_metric, load_builtin_metrics
+from fedsim.metrics import Metric, register
+from fedsim.metrics.registration import BUILT_IN
+from fedsim.metrics.registry import load_builtin_metrics
 from fedsim.scenario import from_dict
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.gossip import Gossip
@@ -150,7 +151,7 @@ def test_gossip_runs_an_override_without_client_weights(tmp_path):
 
 @pytest.fixture
 def later_metrics():
-    yield [name for name in METRICS if is_built_in_metric(name) and name not in FIRST_METRICS]
+    yield [name for name in BUILT_IN if name not in FIRST_METRICS]
     load_builtin_metrics()
 
 

@@ -13,7 +13,6 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import EvaluationHook, ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.metrics import registry
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import dump, expand_sweep, from_dict, load, scenario_hash
 from tests.personal.scenarios import read_metric, run_file
@@ -261,8 +260,7 @@ class OwnMetric(EvaluationHook):
         return {"group_accuracy": 7.0}
 
 
-def test_a_users_metric_keeps_the_bare_name(tmp_path, monkeypatch):
-    monkeypatch.setattr(registry, "_reported_by_plugins", set())
+def test_a_users_metric_keeps_the_bare_name(tmp_path):
     run = fedsim.run(SCORED | {"evaluate": {"clients": "all", "hooks": [OwnMetric()]}}, out=tmp_path / "run")
     assert read_metric(run, "group_accuracy")[-1] == 7.0
     assert run.summary["final"]["group_accuracy.a"] <= 1

@@ -3,7 +3,7 @@
 import pytest
 
 from fedsim.metrics import METRICS, Metric, list_csv_columns, register
-from fedsim.metrics.registry import check_metrics_registered, find_metric
+from fedsim.metrics.registry import find_metric
 
 
 def test_duplicate_registration_is_rejected() -> None:
@@ -26,12 +26,11 @@ def test_suffix_s_is_reserved_for_seconds(name: str, unit: str) -> None:
 @pytest.mark.parametrize("name", ["los", "train_loss.fedavg", "probe_variance", "nothing.fedavg"])
 def test_unregistered_name_is_rejected(name: str) -> None:
     with pytest.raises(AssertionError, match=name):
-        check_metrics_registered([name])
+        find_metric(name)
 
 
 def test_tagged_name_resolves_to_its_metric() -> None:
     assert find_metric("probe_variance.fedstale(beta=0.5)") is METRICS["probe_variance"]
-    check_metrics_registered(["probe_variance.fedstale(beta=0.5)", "train_loss"])
 
 
 def test_columns_start_with_round_in_a_fixed_order() -> None:

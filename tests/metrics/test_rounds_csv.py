@@ -140,6 +140,7 @@ def test_full_disk_raises_disk_error() -> None:
     file = RoundsCsvWriter.__new__(RoundsCsvWriter)
     file._path, file._columns, file._waiting, file.last_written_round = Path("/dev/full"), COLUMNS, {}, 0
     file._size = 0
+    file._counts = set()
     file._file = open("/dev/full", "ab", buffering=0)  # noqa: SIM115
     with pytest.raises(DiskError, match=r"/dev/full: .*No space left on device.*\d+ bytes"):
         file.add(1, {})

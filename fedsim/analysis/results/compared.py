@@ -37,7 +37,7 @@ from fedsim.analysis.tuning import GridSearchResults, describe_preparation
 from fedsim.metrics.declarations import is_shown
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
-from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder, higher_is_better
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder
 from fedsim.run_folder.reader import read_scenario_text
 from fedsim.store.database import RunRow
 from fedsim.store.run_folders import describe_run
@@ -227,11 +227,12 @@ class ComparisonStatistics:
 
         The value is NaN for a run that failed or was not evaluated in that round.
         """
+        higher = self._results.runs.catalog.higher_is_better(metric)
         by_seed = dict.fromkeys(self.seeds, nan)
         for seed, (rounds, values) in self._results.read_curves(metric, label).items():
             selected = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
             if len(selected):
-                by_seed[seed] = float(selected.max() if at == "best" and higher_is_better(metric) else selected.min())
+                by_seed[seed] = float(selected.max() if at == "best" and higher else selected.min())
         return list(by_seed.values())
 
     def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
@@ -296,7 +297,7 @@ class ComparisonStatistics:
         """
         if self.target is None:
             return {}
-        higher = higher_is_better(self.target.metric)
+        higher = self._results.runs.catalog.higher_is_better(self.target.metric)
         metric = self.target.metric
         curves = {
             label: {run.seed: curve for run in runs if (curve := self._results.read_curve(run, metric))}

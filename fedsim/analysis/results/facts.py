@@ -29,7 +29,7 @@ from fedsim.metrics.doubts import get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import MAIN_METRICS, get_metric_or_placeholder
+from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.privacy.description import describe_units_of_epsilon
 
@@ -83,12 +83,12 @@ def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
 def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:
     # The consensus distance does not measure learning: from a common initial model, training only raises it.
     if metric in {*MAIN_METRICS} - {"consensus_distance"} or (
-        re.fullmatch("test_.*|personal_.*_mean", metric) and get_metric_or_placeholder(metric).better
+        re.fullmatch("test_.*|personal_.*_mean", metric) and results.runs.catalog.define(metric).better
     ):
         curves = results.read_curves(metric, label)
         final = results.read_values(metric, label)
         ends = {seed: (values[0] if rounds[0] == 0 else nan, final[seed]) for seed, (rounds, values) in curves.items()}
-        if text := describe_collapsed_seeds(metric, ends):
+        if text := describe_collapsed_seeds(metric, ends, results.runs.catalog):
             yield f"{results.get_title(metric)} {text}"
 
 

@@ -33,7 +33,6 @@ from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
-from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.store.queries import Series
 
@@ -152,7 +151,7 @@ class Results:
 
     def is_tested(self, metric: str, requested: Sequence[str] = ()) -> bool:
         """Return False for a metric that has a direction in general, but not in this view."""
-        return self.define(metric, requested).better is not None or get_metric_or_placeholder(metric).better is None
+        return self.define(metric, requested).better is not None or self.runs.catalog.define(metric).better is None
 
     def describe_mean(self, metric: str) -> str:
         """Say over which rounds a table averages a metric."""
@@ -216,7 +215,7 @@ class Results:
         band = compute_confidence_band(
             curves, max_points=max_points, is_finished=is_finished, kind=kind, keep_last=smooth
         )
-        return band.clip_to_range(*get_metric_bounds(metric))
+        return band.clip_to_range(*self.runs.catalog.get_bounds(metric))
 
     def compute_bands(self, metric: str, kind: str, max_points: int) -> dict[str, ConfidenceBand]:
         """Return the mean curve of each group that has the metric."""

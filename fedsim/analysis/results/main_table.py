@@ -37,7 +37,6 @@ from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
-from fedsim.metrics.declarations import read_declaration
 from fedsim.run_folder.state import MISSING
 
 Spread = Literal["sd", "ci", "none"]
@@ -283,7 +282,7 @@ def _find_direction(measure: Measure) -> str | None:
     if measure.target is None:
         return measure.runs.define(measure.metric).better
     # A metric that is not ranked still reaches a target from one side.
-    return read_declaration(measure.metric, (run.row.summary for run in measure.runs.runs)).better
+    return measure.runs.catalog.define(measure.metric).better
 
 
 def _build_epsilon_measures(runs: RunSet, measures: Sequence[Measure]) -> list[Measure]:

@@ -15,7 +15,7 @@ from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_e
 from fedsim.analysis.results.variance import describe_rounds, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, measure_spending
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import check_target_in_metric_range, get_display_name, get_metric_or_placeholder
+from fedsim.metrics.registry import check_target_in_metric_range, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.queries import Series
 
@@ -137,7 +137,7 @@ class Measure:
         averaged = f"as the mean of the last {self.last} evaluations " if self.last > 1 else ""
         averaged = "as the mean of all rounds " if self.averages_rounds else averaged
         # Bytes are recorded per round, and must not be mistaken for a total.
-        when = "in" if get_metric_or_placeholder(self.metric).is_summable_over_rounds else "after"
+        when = "in" if self.runs.catalog.define(self.metric).is_summable_over_rounds else "after"
         if self.budget is None:
             return averaged.strip() or f"{when} the last round"
         axis, limit = self.budget

@@ -34,8 +34,8 @@ from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
+from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
-from fedsim.metrics.declarations import read_declaration
 from fedsim.metrics.doubts import NOTICE_KINDS, UNPLANNED_FAILURES, WARM_START, get_subject, is_held_out_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
@@ -566,9 +566,14 @@ class RunSet:
                     return name
         raise ScenarioError(f"{option}: choose a metric; the runs have {', '.join(self.metrics) or 'none yet'}")
 
+    @cached_property
+    def catalog(self) -> MetricCatalog:
+        """The metrics as these runs declared them."""
+        return read_catalog(run.row.summary for run in self.runs)
+
     def define(self, metric: str) -> Metric:
         """Return a metric's declaration, also if only the runs know it."""
-        declaration = read_declaration(metric, (run.row.summary for run in self.runs))
+        declaration = self.catalog.define(metric)
         if is_estimate(declaration):
             declaration = define_for_runs(declaration, (run.row for run in self.runs))
         return self.mark_if_unreliable(declaration)

@@ -7,7 +7,7 @@ evaluations are first placed on the run's own axis, and the seeds are then avera
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import nan
 
 import numpy as np
@@ -18,11 +18,9 @@ from fedsim.analysis.results.paired_statistics import Paired
 from fedsim.analysis.results.x_axis import BYTES_UP, TIME_AXIS, TRAFFIC_METRICS, UPDATES_AXIS, locate_rounds
 from fedsim.analysis.views.chart import Chart, MetricSubplot
 from fedsim.analysis.views.table import Table, build_paired_table
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.registry import (
     describe_if_higher_or_lower_is_better,
-    get_display_name,
-    get_metric_bounds,
-    higher_is_better,
 )
 
 CURVE_POINTS = 101
@@ -48,6 +46,7 @@ class TrainingBudgetCurves:
     metric: str
     axis: str
     runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
+    catalog: MetricCatalog = field(default_factory=MetricCatalog, compare=False, repr=False)
 
     @property
     def max_budget_reached_by_all_runs(self) -> float:
@@ -60,31 +59,35 @@ class TrainingBudgetCurves:
             label: self._average_over_seeds(list(seeds.values()), band) for label, seeds in self.runs.items() if seeds
         }
         return MetricSubplot(
-            f"{get_display_name(self.metric)} over {AXIS_LABELS[self.axis]}", curves, self.metric, target, self.axis
+            f"{self.catalog.get_title(self.metric)} over {AXIS_LABELS[self.axis]}",
+            curves,
+            self.metric,
+            target,
+            self.axis,
         )
 
     def _average_over_seeds(self, runs: list[tuple[Vector, Vector]], kind: str) -> ConfidenceBand:
         x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
         band = compute_band_at(x_values, [np.interp(x_values, *run) for run in runs], kind)
-        return band.clip_to_range(*get_metric_bounds(self.metric))
+        return band.clip_to_range(*self.catalog.get_bounds(self.metric))
 
     def tabulate_at_equal_budget(self, baseline: str) -> Table:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
         budget = self.max_budget_reached_by_all_runs
-        name = get_display_name(self.metric)
-        direction = describe_if_higher_or_lower_is_better(self.metric)
+        name = self.catalog.get_title(self.metric)
+        direction = describe_if_higher_or_lower_is_better(self.metric, self.catalog.define(self.metric))
         title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_cost_to_target(self, baseline: str, target: float) -> Table:
         """Return a table of the simulated time, or client updates, that each strategy needed to reach `target`."""
-        higher = higher_is_better(self.metric)
+        higher = self.catalog.higher_is_better(self.metric)
 
         def find_cost(spent: Vector, values: Vector) -> float:
             reached = spent[values >= target if higher else values <= target]
             return float(reached[0]) if len(reached) else nan
 
-        goal = f"{get_display_name(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
+        goal = f"{self.catalog.get_title(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
         return self._tabulate(
             f"{AXIS_LABELS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost
         )
@@ -107,7 +110,7 @@ def build_budget_curves(metric: str, results: Results) -> list[TrainingBudgetCur
                 if np.isnan(seeds[seed][0]).all():
                     return []
         if any(runs.values()):
-            curves.append(TrainingBudgetCurves(metric, axis, runs))
+            curves.append(TrainingBudgetCurves(metric, axis, runs, results.runs.catalog))
     return curves
 
 

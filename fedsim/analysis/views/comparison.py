@@ -28,7 +28,7 @@ from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
 from fedsim.core.wording import pluralize
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import format_unit, get_display_name, higher_is_better
+from fedsim.metrics.registry import format_unit
 from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
 
@@ -146,7 +146,8 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     target = comparison.target
     names = comparison._results.titles
     rows = []
-    sign = "at least" if higher_is_better(target.metric) else "at most"
+    catalog = comparison._results.runs.catalog
+    sign = "at least" if catalog.higher_is_better(target.metric) else "at most"
     remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
     for label in comparison.labels:
         reached = comparison.rounds_to_target[label]
@@ -169,7 +170,7 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     censored = any(run.censored for run in all_runs)
     resolution = max(run.evaluation_interval for run in all_runs)
     remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
-    name = get_display_name(target.metric)
+    name = catalog.get_title(target.metric)
     title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
     return Table(title, header, tuple(rows))
 
@@ -191,14 +192,14 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     count = len(comparison.seeds)
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
     for measure in comparison.measures:
-        unit = format_unit(measure.metric)
+        unit = format_unit(measure.metric, measure.declaration)
         best = find_significantly_best_strategy(comparison, measure)
         summaries = comparison.summaries[measure.name].items()
         cells = [replace(format_cell(own.interval, measure.metric), bold=label == best) for label, own in summaries]
         heading = f"{measure.title} ({unit})" if unit else measure.title
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
     if (target := comparison.target) is not None:
-        heading = f"rounds to {get_display_name(target.metric)} {target.value:.10g} ↓"
+        heading = f"rounds to {results.runs.catalog.get_title(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
     # For a reader, the sampling variance stays beside the bias.
     _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
@@ -260,7 +261,7 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     labels = comparison.labels
     target = comparison.target
     measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}
-    scores = [name for name in measures if higher_is_better(name)]
+    scores = [name for name in measures if results.runs.catalog.higher_is_better(name)]
     if any(name.startswith("personal_") for name in scores):  # The per-client plots show the others.
         scores = [name for name in scores if name.startswith("test_") or name.endswith("_mean")]
     scores = [*(scores or ["distance"]), "test_loss", "node_loss_mean", "consensus_distance"]

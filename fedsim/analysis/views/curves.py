@@ -32,7 +32,6 @@ from fedsim.analysis.results.x_axis import get_metric_for_axis, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
-from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
@@ -186,7 +185,8 @@ class MetricCurvesFigure:
         for place, by_x in self._results.items():
             labels = dict.fromkeys(label for results in by_x.values() for label in results.groups)
             curves = {label: compute(by_x, label, metric) for label in labels}
-            curves = {label: c.clip_to_range(*get_metric_bounds(metric)) for label, c in curves.items() if len(c.mean)}
+            bounds = self.runs.catalog.get_bounds(metric)
+            curves = {label: c.clip_to_range(*bounds) for label, c in curves.items() if len(c.mean)}
             pairs = list(zip(self._panel_keys, place, strict=True))
             title = ", ".join(
                 [self.runs.get_title(metric), *(f"{key.rpartition('.')[2]} {text}" for key, text in pairs)]

@@ -18,8 +18,9 @@ from fedsim.analysis.results.variance import PROBED_VARIANCE, WINDOW, is_estimat
 from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot
 from fedsim.metrics import measured
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.metric import Metric
-from fedsim.metrics.registry import get_display_name, get_metric_bounds, is_custom_metric
+from fedsim.metrics.registry import get_display_name
 from fedsim.store.blocks import BLOCK
 
 AXES = {
@@ -46,7 +47,7 @@ def name_group(metric: str) -> str:
     subject = _map_subjects().get(
         metric.partition(".")[0], "learning" if metric.startswith(("test_", "latest_test_")) else "fairness"
     )
-    return "custom" if is_custom_metric(metric) else _GROUP_NAMES.get(subject, subject)
+    return "custom" if MetricCatalog().is_custom(metric) else _GROUP_NAMES.get(subject, subject)
 
 
 def list_choices(titles: Mapping[str, str]) -> list[dict[str, str]]:
@@ -107,7 +108,7 @@ class Drawing:
         kind = "quartiles" if self.fits_band and _is_norm(metric, declaration) else self.band
         band = compute_confidence_band([*filter(None, curves)], is_finished=is_finished, kind=kind)
         x = locate_rounds(runs, seeds, AXES[self.x][1], band.rounds)
-        return replace(band.clip_to_range(*get_metric_bounds(metric)), rounds=x)
+        return replace(band.clip_to_range(*runs.catalog.get_bounds(metric)), rounds=x)
 
     def chart(
         self, runs: RunSet, metric: str, curves: Mapping[str, ConfidenceBand], styles: Mapping[str, int], *notes: str

@@ -21,7 +21,8 @@ from fedsim.analysis.views.clients import build_client_panels
 from fedsim.analysis.views.dashboard import Drawing
 from fedsim.analysis.views.run import chart_graphs, chart_participation
 from fedsim.analysis.views.table import Table
-from fedsim.metrics.registry import get_display_name, get_metric_bounds, is_custom_metric
+from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.tenths import AXIS, SUFFIX, is_tenth
 from fedsim.store.database import Store
 from fedsim.store.queries import read_latest_metric_values, read_metric_curves
@@ -50,7 +51,7 @@ def group_by_quantity(names: Collection[str]) -> dict[str, list[str]]:
     charts: dict[str, list[str]] = {}
     for name in names:
         mean = _STATISTIC.sub("_mean", name)
-        key = (mean if mean in names and not is_custom_metric(name) else name).partition(".")[0]
+        key = (mean if mean in names and not MetricCatalog().is_custom(name) else name).partition(".")[0]
         charts.setdefault(key, []).insert(0 if name in (key, f"{key}.this") else len(names), name)
     return charts
 
@@ -92,7 +93,8 @@ def chart_details(store: Store, results: Results) -> Iterator[Picture | Bars]:
     with suppress(TypeError, LookupError, AttributeError, ValueError):
         for chart in build_client_panels(results, "none"):
             if not is_tenth(chart.metric):
-                yield replace(chart, in_percent=chart.metric == "share" or get_metric_bounds(chart.metric)[1] == 1)
+                is_share = chart.metric == "share" or results.runs.catalog.get_bounds(chart.metric)[1] == 1
+                yield replace(chart, in_percent=is_share)
     if means := read_means(store, row, _PHASES):
         times = {title: 1e3 * means[name] for name, title in _PHASES.items() if name in means}
         yield Bars("time per phase of a round (ms)", times, notes=("mean over all rounds except the first",))

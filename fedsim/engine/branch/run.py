@@ -23,6 +23,7 @@ from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import STATE_FILE, VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings
+from fedsim.engine.round.early_stopping import maximizes_stop_metric
 from fedsim.engine.round.feature import RunState
 from fedsim.engine.run.folder import check_out_folder, create_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
@@ -76,7 +77,8 @@ def execute_branch(
     with temporary_run_folder("fs-branch-") as scratch:
         saved = parent.fetch_checkpoint(before, scratch, note)
         state = carry_state_over(saved, record, before, experiment, changes)
-        if reason := state.early_stopping.find_stop_reason(scenario.stop, parent.round):
+        higher = maximizes_stop_metric(scenario)
+        if reason := state.early_stopping.find_stop_reason(scenario.stop, parent.round, higher=higher):
             text = f"the branch would train no round, because {reason}"
             raise ScenarioError(f"stop: {text}; change that condition, or remove it with `--set stop=null`")
         default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from fedsim.engine.experiment.components import Experiment
-from fedsim.metrics import list_reported_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import FACTS
-from fedsim.metrics.registry import MAIN_METRICS, find_metric, get_metric_definition, is_custom_metric
-from fedsim.scenario.plugins import find_plugins
+from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.scenario.plugins import build_run_catalog, find_plugins
 from fedsim.server.probe import OWN_STRATEGY_TAG, select_probed_rules
 
 
@@ -16,10 +15,12 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
 
     Return None if the run reports the metric, or if that depends on the user's own client code.
     """
-    metric = get_metric_definition(name)
     facts, additional = experiment.list_used_features_and_metrics()
-    assert metric is not None, f"{name}: is not a metric"
-    if is_custom_metric(name) and "told" in metric.when and find_plugins(experiment.scenario):
+    catalog = build_run_catalog(experiment.scenario)
+    metric = catalog.find(name)
+    if metric is None:
+        return f"{name} is never measured in this run: neither its `task.metrics` nor its plugins define it"
+    if catalog.is_custom(name) and "told" in metric.when and find_plugins(experiment.scenario):
         return None
     if name == SAMPLING_VARIANCE and isinstance(reason := experiment.sampling_variance, str):
         return f"{name} is never measured in this run: {reason}"
@@ -33,7 +34,7 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
         if name in additional:
             return None
     missing_features = [FACTS[fact] for fact in metric.when if fact not in facts]
-    reported = list_reported_metrics(facts, additional)
+    reported = catalog.list_reported(facts, additional)
     if not metric.tagged:
         if name in reported:
             return None
@@ -45,6 +46,6 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
         return (
             None if tag in tags else f"{name} is never measured in this run: the probe reports only {', '.join(tags)}"
         )
-    available = [other for other in reported if other in MAIN_METRICS or find_metric(other).when == ("task",)]
+    available = [other for other in reported if other in MAIN_METRICS or catalog.require(other).when == ("task",)]
     needs = " and ".join(missing_features)
     return f"{name} is never measured in this run: it needs {needs}; the run measures {', '.join(available)}"

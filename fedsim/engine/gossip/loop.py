@@ -36,7 +36,6 @@ from fedsim.engine.round.loop import CompletedRound, Evaluation, RoundLoop
 from fedsim.engine.round.plugin_metrics import REPLACEABLE, PluginMetrics
 from fedsim.metrics.events import Notice
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
-from fedsim.metrics.registry import is_built_in_metric
 from fedsim.participation.departures import Departures, find_last_rounds
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.gossip import GossipRoundResult, GossipStrategy, decode_replies
@@ -196,7 +195,11 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         )
         values = compute_gossip_metrics(outcome, attendance, self._tensors, float(sent.sum()), float(received.sum()))
         # A stored run keeps its columns, and a user's metric keeps its name.
-        if len(trained) and self.experiment.behaviors.reports_isolation and is_built_in_metric(ISOLATED_FRACTION):
+        if (
+            len(trained)
+            and self.experiment.behaviors.reports_isolation
+            and self.csv.catalog.is_built_in(ISOLATED_FRACTION)
+        ):
             values |= self.plugin_metrics.drop_replaced({ISOLATED_FRACTION: isolated})
         if attendance.arrivals is not None:
             values["virtual_s"] = progress.virtual_s

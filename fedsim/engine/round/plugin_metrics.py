@@ -10,7 +10,6 @@ from fedsim.core import EvaluationHook, Examples, ServerContext
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import METRICS, accept_metric_names, is_built_in_metric, is_custom_metric
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
@@ -39,11 +38,12 @@ class PluginMetrics:
         replaceable: frozenset[str] = REPLACEABLE,
     ) -> None:
         self._csv = csv
+        self._catalog = csv.catalog
         self._get_results = get_results
         self._replaceable = replaceable
         self._sources = {name: "fedsim" for name in csv.planned_columns if not self._is_own(name)}
         # A clustered strategy adds its own metrics to those of its rule.
-        own = {*declared, *(name for name, metric in METRICS.items() if "clusters" in metric.when)}
+        own = {*declared, *(name for name, metric in self._catalog.registered.items() if "clusters" in metric.when)}
         self._sources |= {name: RULE for name in own if name in self._sources}
 
     def accept(self, metrics: Mapping[str, float], source: str = RULE) -> None:
@@ -52,14 +52,14 @@ class PluginMetrics:
             if name in self._replaceable and name not in (replaced := self._get_results().get(REPLACED, [])):
                 self._get_results()[REPLACED] = [*replaced, name]
                 # A stored run may have the user's values there.
-                if name in self._csv.planned_columns and is_built_in_metric(name):
+                if name in self._csv.planned_columns and self._catalog.is_built_in(name):
                     self._csv.clear_column(name)
             if "." in name or self._sources.get(name) == source:
                 continue
             if name in self._sources:
                 raise PluginError(f"{source} reports the metric {name}, and so does {self._sources[name]}; rename it")
             self._sources[name] = source
-            accept_metric_names([name])
+            self._catalog.returned.add(name)
             self._csv.add_columns({name})
 
     def select_own(self, metrics: Mapping[str, float]) -> dict[str, float]:
@@ -89,4 +89,4 @@ class PluginMetrics:
     def _is_own(self, name: str) -> bool:
         # A run without an average leaves these names to the user.
         is_free = name.startswith(LATEST) and name not in self._csv.planned_columns
-        return is_free or name in self._replaceable or is_custom_metric(name)
+        return is_free or name in self._replaceable or self._catalog.is_custom(name)

@@ -22,8 +22,8 @@ from fedsim.core.run_files import SPOOL_FILE
 from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.recorder import RunEventRecorder
-from fedsim.metrics.registry import list_csv_columns
 from fedsim.participation import ScheduleHash
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.run_folder.formats.event_log import EventLog
@@ -221,7 +221,7 @@ def _run_flower_app_and_save_metrics(
     status = "failed"
     seconds = 0.0
     error: BaseException | None = None
-    with folder.open_rounds(list_csv_columns(CSV_COLUMNS)) as csv:
+    with folder.open_rounds(MetricCatalog().list_columns(CSV_COLUMNS)) as csv:
         app_recorder = _FlowerAppMetricsWriter(run, csv, recorder, ScheduleHash(num_nodes))
         app_participation = FlowerAppParticipationTracker(process, app_recorder.record_round)
         try:

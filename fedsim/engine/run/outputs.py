@@ -21,6 +21,7 @@ from fedsim.engine.trained.record import build_record
 from fedsim.engine.trained.seen_examples import list_seen_examples
 from fedsim.engine.trained.warm_start import WarmStart, check_warm_start
 from fedsim.metrics import RunEnded
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.events import Event
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
@@ -50,6 +51,7 @@ class RunOutputs:
         hash: str,
         sinks: Sequence[Sink],
         destination: Path | None,
+        catalog: MetricCatalog,
     ) -> None:
         self._scenario = scenario
         self._folder = folder
@@ -62,7 +64,8 @@ class RunOutputs:
         )
         database = (DatabaseSink if destination is None else LocalBufferFileSink)(self.store, folder.path / SPOOL_FILE)
         hide_log(folder.path, scenario.metrics.sinks)
-        self.recorder = RunEventRecorder([database, *sinks, *scenario.metrics.open(folder.path)], EventLog(folder.path))
+        sinks = [database, *sinks, *scenario.metrics.open(folder.path)]
+        self.recorder = RunEventRecorder(sinks, EventLog(folder.path), catalog)
         self.backup: RunResultsBackup | None = None
         self.warm_start: WarmStart | None = None
 

@@ -51,10 +51,9 @@ from fedsim.engine.run.run_description import (
 )
 from fedsim.engine.run.storage_check import check_storage
 from fedsim.engine.run.summary import build_summary
-from fedsim.metrics import Notice, list_csv_columns, list_reported_metrics
+from fedsim.metrics import Notice
 from fedsim.metrics.doubts import WARM_START
 from fedsim.metrics.events import Event
-from fedsim.metrics.registry import find_metric
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.participation import compute_running_hash
@@ -64,6 +63,7 @@ from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import scenario_hash
 from fedsim.scenario.plugins import (
+    build_run_catalog,
     explain_plugin_or_out_of_memory_error,
     find_plugins,
     list_plugins_without_source_file,
@@ -149,13 +149,15 @@ class RunSession:
         self.strict = strict
         self.device: str = get_requested_device(self.scenario.engine)
         """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
+        self.catalog = build_run_catalog(self.scenario)
         for sink in sinks:
             if isinstance(sink, ConsoleSink):
+                sink.catalog = self.catalog
                 sink.evaluate_every = self.scenario.evaluate.every
             if isinstance(sink, ConsoleSink) and experiment.task is not None:
                 sink.add_note(experiment.task_choice.describe(), style="")
                 sink.is_global_model_untrained = experiment.is_global_model_untrained
-        self.outputs = RunOutputs(self.scenario, folder, run, self.scenario_hash, sinks, destination)
+        self.outputs = RunOutputs(self.scenario, folder, run, self.scenario_hash, sinks, destination, self.catalog)
         self.recorder = self.outputs.recorder
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
@@ -263,8 +265,8 @@ class RunSession:
             self.device = _despite_lost_hosts(grid, grid.get_device_name)
             if requested != "cpu":
                 self._check_versions_against_checkpoint(["device"])
-            reported = list_reported_metrics(*self.experiment.list_used_features_and_metrics())
-            self.csv = csv = self.folder.open_rounds(list_csv_columns(reported))
+            reported = self.catalog.list_reported(*self.experiment.list_used_features_and_metrics())
+            self.csv = csv = self.folder.open_rounds(self.catalog.list_columns(reported), self.catalog)
             stack.callback(csv.close)
             overlap = None
             if isinstance(grid, WorkerPoolGrid):  # The driver is idle while the hosts train, so it can evaluate.
@@ -284,7 +286,7 @@ class RunSession:
                 on_phase=self.on_phase,
                 check_folder=self._check_folder,
             )
-            custom_metrics = [metric for metric in map(find_metric, reported) if metric.of is not None]
+            custom_metrics = [metric for metric in map(self.catalog.require, reported) if metric.of is not None]
             loop.features = tuple(list_features(loop, custom_metrics, self.callbacks))
             _despite_lost_hosts(grid, partial(self._check_storage, grid))
             restore = partial(self._restore_training_state, loop, self.restored_checkpoint)

@@ -23,10 +23,10 @@ from fedsim.engine.run.run_description import (
     find_software_versions,
     summarize_timing,
 )
-from fedsim.metrics.declarations import record_declarations
+from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.declarations import record_declarations, record_directions
 from fedsim.metrics.forecast_summary import FORECAST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import list_custom_directions
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.state import FINISHED_STATUSES
@@ -45,6 +45,7 @@ class SessionState(Protocol):
     experiment: Experiment
     scenario: Scenario
     scenario_hash: str
+    catalog: MetricCatalog
     run_id: str
     is_new: bool
     folder: RunFolder
@@ -73,7 +74,9 @@ def build_summary(session: SessionState, status: str, error: str | None) -> dict
     library = experiment.native_library
     machine = {**reproducible_numerics.set_reproducible_numerics(), "device": session.device}
     has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
-    better = list_custom_directions(loop.latest_results["final"] if loop else ())
+    final = loop.latest_results["final"] if loop else {}
+    better = record_directions(session.catalog, final)
+    declarations = record_declarations(session.catalog, final)
     # An earlier session may have had other data.
     is_data_hashed = session.is_new and status in FINISHED_STATUSES and has_unhashed_data(scenario)
     forecast = experiment.data.describe_forecast() if isinstance(experiment.data, EncodedTable) else None
@@ -102,10 +105,10 @@ def build_summary(session: SessionState, status: str, error: str | None) -> dict
         "schedule_hash": loop.schedule_hash.hexdigest() if loop else None,
         "params_sha256": hash_params(session.results[1]) if session.results else None,
         **({"personal_tensors": list(personal_names)} if personal_names else {}),
-        "final": loop.latest_results["final"] if loop else {},
+        "final": final,
         **({FORECAST: forecast} if forecast else {}),
         **({"better": better} if better else {}),
-        **record_declarations(),
+        **({"declared_metrics": declarations} if declarations else {}),
         **({"global_model": "incomplete"} if experiment.is_global_model_untrained else {}),
         **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
         "probe": loop.latest_results.get("probe", {}) if loop else {},

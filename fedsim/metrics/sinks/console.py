@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core.wording import pluralize
+from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import METRICS, get_display_name, get_metric_or_placeholder
+from fedsim.metrics.metric import Metric
+from fedsim.metrics.registration import BUILT_IN
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.tenths import collect_tenths, is_tenth
@@ -71,6 +73,7 @@ class ConsoleSink(Sink):
     """The rounds between evaluations, if known. In a log, such a round waits for its scores."""
 
     def __init__(self, console: Console) -> None:
+        self.catalog = MetricCatalog()
         self._console = console
         self._is_terminal = console.is_terminal and not console.is_dumb_terminal
         self._start: RunStarted | None = None
@@ -153,7 +156,7 @@ class ConsoleSink(Sink):
         if "client_updates" in values:
             parts["client_updates"] = f"updates {values['client_updates']:,.0f}"
         forms = {"cohort_size": f"<{len(str(clients))}.0f", "test_accuracy": ".4f", "dp_epsilon": ".3g"}
-        for name, metric in list(METRICS.items()):
+        for name, metric in self.catalog.registered.items():
             if self.is_global_model_untrained and metric.model == "global":
                 continue
             if name in values and name not in parts and is_shown(metric, "progress"):
@@ -161,7 +164,7 @@ class ConsoleSink(Sink):
         if self.is_global_model_untrained:
             for name in values:
                 if name.startswith("personal_") and name.endswith("_mean"):
-                    parts["personal"] = f"{get_display_name(name)} {values[name]:.4g}"
+                    parts["personal"] = f"{self.catalog.get_title(name)} {values[name]:.4g}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
@@ -214,7 +217,7 @@ class ConsoleSink(Sink):
         if event.status == "interrupted" or restored:  # the command prints its own line after Ctrl-C
             self._erase_progress()
             return
-        for line in format_run_result(self._start, event, self._client_notices, self._latest):
+        for line in format_run_result(self._start, event, self._client_notices, self._latest, self.catalog):
             self._print_line(line, "bold" if not line.startswith(" ") else "")
         self._round_times.clear()
 
@@ -233,12 +236,17 @@ def format_run_start_line(event: RunStarted) -> str:
 
 
 def format_run_result(
-    start: RunStarted | None, end: RunEnded, num_notices: int = 0, latest: Mapping[str, float] | None = None
+    start: RunStarted | None,
+    end: RunEnded,
+    num_notices: int = 0,
+    latest: Mapping[str, float] | None = None,
+    catalog: MetricCatalog | None = None,
 ) -> list[str]:
     """Return the lines that are printed when a run ends: its status, final metrics and output paths.
 
     `latest` holds the last round's metrics.
     """
+    catalog = catalog or read_catalog([end.summary])
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
     rounds = end.summary.get("rounds", "?")
     lines = [f"{end.status} after {rounds} {pluralize('round', rounds)}{took}"]
@@ -246,9 +254,9 @@ def format_run_result(
     detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}
     table = {
-        get_display_name(name): f"{value:.6g}" if is_measured(name, end.summary) else NOT_MEASURED
+        catalog.get_title(name): f"{value:.6g}" if is_measured(name, end.summary) else NOT_MEASURED
         for name, value in shown.items()
-        if not _is_hidden(name)
+        if not _is_hidden(catalog.define(name))
     }
     evaluated = end.summary.get("final", {}).get("round")
     if table and evaluated is not None and evaluated < end.summary.get("rounds", 0):
@@ -265,9 +273,9 @@ def format_run_result(
     if section := get_section(end.summary):
         table |= _describe_variance(section, totals | final) | _describe_bias(end.summary, totals | final)
         totals.pop(SAMPLING_VARIANCE, None)
-    for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal")):
+    for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal", catalog.define)):
         if not is_tenth(name):
-            table[get_display_name(name)] = f"{totals[name]:,.8g}" if is_measured(name, end.summary) else NOT_MEASURED
+            table[catalog.get_title(name)] = f"{totals[name]:,.8g}" if is_measured(name, end.summary) else NOT_MEASURED
     if staleness := end.summary.get("staleness"):
         median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"
@@ -291,11 +299,11 @@ def format_run_result(
     width = max(map(len, table), default=0)
     if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten_text(table["run"], max(MIN_RUN_WIDTH, TERMINAL_WIDTH - len("    ") - width))
-    return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()] + _format_tenths(final)
+    return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()] + _format_tenths(final, catalog)
 
 
 def _describe_variance(section: Mapping[str, Any], latest: Mapping[str, float]) -> dict[str, str]:
-    title = get_display_name(SAMPLING_VARIANCE)
+    title = BUILT_IN[SAMPLING_VARIANCE].display_name
     if "consensus_distance" in latest:
         return {}
     if "missing" in section:
@@ -349,15 +357,15 @@ def describe_training(recorded: str) -> dict[str, str]:
     }
 
 
-def _is_hidden(name: str) -> bool:
-    outputs = get_metric_or_placeholder(name).shown_in
+def _is_hidden(metric: Metric) -> bool:
+    outputs = metric.shown_in
     return outputs is not None and "terminal" not in outputs
 
 
-def _format_tenths(final: Mapping[str, float]) -> list[str]:
+def _format_tenths(final: Mapping[str, float], catalog: MetricCatalog) -> list[str]:
     lines = []
     for name, values in collect_tenths(final).items():
-        lines.append(f"  {get_metric_or_placeholder(name).display_name}, from the rarest clients")
+        lines.append(f"  {catalog.define(name).display_name}, from the rarest clients")
         decimals = 3 if max(map(abs, values)) < 10 else 1
         lines.append(f"  {''.join(f' {value:6.{decimals}f}' for value in values)}")
     return lines

@@ -12,7 +12,6 @@ import math
 import os
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,8 +21,8 @@ from fedsim.core.run_files import (
     ROUNDS_FILE,
     SCALARS,
 )
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.events import RoundDone
-from fedsim.metrics.registry import get_metric_or_placeholder
 from fedsim.run_folder.formats.client_values import ClientValuesWriter
 from fedsim.run_folder.formats.scalars import ClientScalarsCsvWriter
 from fedsim.system.files import atomic_write, build_write_error, reporting_disk_errors
@@ -32,20 +31,13 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-@cache
-def _find_integer_columns(columns: tuple[str, ...]) -> frozenset[str]:
-    """Return the columns of rounds.csv that hold counts, which are written as integers."""
-    return frozenset(name for name in columns if get_metric_or_placeholder(name).is_count)
-
-
-def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
+def format_row(columns: tuple[str, ...], values: Mapping[str, float], counts: Set[str]) -> str:
     """Format a row of rounds.csv: counts as integers, and floats in the shortest form that loses no precision.
 
-    >>> format_row(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
+    >>> format_row(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0}, {"cohort_size"})
     '3,,2.0'
     """
     cells = []
-    counts = _find_integer_columns(columns)
     for name in columns:
         number = float(values[name]) if name in values else None
         if number is None:
@@ -66,11 +58,13 @@ class RoundsCsvWriter:
     `last_written_round` has reached the checkpoint's round.
     """
 
-    def __init__(self, path: str | Path, columns: Sequence[str]) -> None:
+    def __init__(self, path: str | Path, columns: Sequence[str], catalog: MetricCatalog | None = None) -> None:
         assert tuple(columns[:1]) == ("round",), "the first column is the round"
         self._path = Path(path)
+        self.catalog = catalog or MetricCatalog()
         self.planned_columns = tuple(columns)
         self._columns = self.planned_columns
+        self._counts: Set[str] = set()
         self._waiting: dict[int, tuple[dict[str, float], bool]] = {}
         self._file: io.FileIO | None = None
         self._size = 0
@@ -125,6 +119,7 @@ class RoundsCsvWriter:
         # The further columns are sorted, so that a resumed run has them in the same order.
         further = {*self._columns, *names} - {*self.planned_columns}
         self._columns = (*self.planned_columns, *sorted(further))
+        self._counts = {name for name in self._columns if self.catalog.define(name).is_count}
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -210,7 +205,7 @@ class RoundsCsvWriter:
             self.last_written_round += 1
             del self._waiting[self.last_written_round]
             values = entry[0] | {"round": self.last_written_round}
-            lines.append(format_row(self._columns, values))
+            lines.append(format_row(self._columns, values, self._counts))
         if lines:
             remaining = memoryview(("\n".join(lines) + "\n").encode())
             self._size += len(remaining)

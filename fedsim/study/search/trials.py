@@ -17,7 +17,8 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.rng import derive_rng_key
-from fedsim.metrics.registry import MAIN_METRICS, higher_is_better
+from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
+from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
@@ -65,11 +66,12 @@ class SearchTrialScorer:
     metric: str | None
     finished_curves: list[Mapping[int, float]] = field(default_factory=list)
     trials: dict[int, SearchTrialScore] = field(default_factory=dict)
+    catalog: MetricCatalog = field(default_factory=get_process_catalog)
 
     @property
     def higher_is_better(self) -> bool:
         """Whether the hyperparameter search maximizes its metric, as for accuracy, instead of minimizing it."""
-        return higher_is_better(self.metric or MAIN_METRICS[0])
+        return self.catalog.higher_is_better(self.metric or MAIN_METRICS[0])
 
     @property
     def best_trial(self) -> int | None:
@@ -111,6 +113,7 @@ class SearchTrialScorer:
         if self.metric is None:
             reported = (name for name in MAIN_METRICS if name in runs[0].final)
             self.metric = runs[0].main_personalization_metric or next(reported, MAIN_METRICS[0])
+        self.catalog = read_catalog(run.summary for run in runs)
         curves = [self._read_learning_curve(run) for run in runs]
         curve = {
             round: fmean(run_curve[round] for run_curve in curves)

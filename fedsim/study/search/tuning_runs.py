@@ -16,7 +16,8 @@ from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandida
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import FedsimError
 from fedsim.core.behaviors import Behaviors
-from fedsim.metrics.registry import MAIN_METRICS, get_metric_bounds, higher_is_better
+from fedsim.metrics.catalog import MetricCatalog, read_catalog
+from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import race
@@ -125,6 +126,10 @@ class TuningProgress:
     def _list_finished(self, label: str) -> list[Trial]:
         return [trial for trial in self.trials if trial.run.entry == label and trial.has_finished]
 
+    def _read_catalog(self, label: str) -> MetricCatalog:
+        # A method may return a metric that only another method's file declares.
+        return read_catalog(trial.outcome.summary for trial in (*self._list_finished(label), *self.trials))
+
     def _choose_metric(self, label: str) -> str:
         """Return `metric`, or the method's own default if it does not report that."""
         metric = self.metric
@@ -140,8 +145,9 @@ class TuningProgress:
         # Fine-tuning trains a personal model even in round 0.
         is_trained = metric.startswith("personal_") and any(trial.run.scenario.personal_epochs for trial in own)
         untrained = own[0].read_curve(metric).get(0, nan) if own and not is_trained else nan
-        low, high = get_metric_bounds(metric)
-        return race.Scale(untrained, high) if higher_is_better(metric) else race.Scale(-untrained, -low)
+        catalog = self._read_catalog(label)
+        low, high = catalog.get_bounds(metric)
+        return race.Scale(untrained, high) if catalog.higher_is_better(metric) else race.Scale(-untrained, -low)
 
     def _read_averaged(self, trial: Trial, metric: str) -> list[float]:
         late = []
@@ -158,7 +164,7 @@ class TuningProgress:
         scale = self._read_scale(label)
         if isnan(scale.untrained) or not all(trial.has_finished for trial in trials):
             return True
-        sign = 1 if higher_is_better(metric) else -1
+        sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
         scale = replace(scale, untrained=sign * fmean(trial.read_curve(metric).get(0, nan) for trial in trials))
         # A model that predicts one class beats a random one by a few points. A loss may have a high floor instead.
         margin = race.CHANCE if scale.perfect == 1 else 0.0
@@ -167,7 +173,7 @@ class TuningProgress:
     def _read_scores(self, label: str) -> dict[Point, list[float]]:
         """Return the scores as the search sees them: higher is better, and the seeds of one trial are averaged."""
         metric = self._choose_metric(label)
-        sign = 1 if higher_is_better(metric) else -1
+        sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
         width = self.grid.request.num_seeds
         scores = {}
         for point, trials in self._group_trials(label).items():
@@ -189,7 +195,7 @@ class TuningProgress:
                 continue
             groups = self._group_trials(label)
             scores = self._read_scores(label)
-            sign = 1 if higher_is_better(metrics[label]) else -1
+            sign = 1 if self._read_catalog(label).higher_is_better(metrics[label]) else -1
             results = {}
             for point, trials in groups.items():
                 runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)

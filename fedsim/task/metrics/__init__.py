@@ -11,7 +11,7 @@ from fedsim.core.config.catalog import discover_config_classes
 
 configured_metrics: dict[str, Any] = {}
 """The metrics of all tasks that were created in this process, by name. A later metric replaces an earlier one of the
-same name."""
+same name. It serves look-ups by name alone, such as `fedsim.metrics.higher_is_better`; no run reads it."""
 
 
 @cache
@@ -32,15 +32,6 @@ def parse_metric_short_name(short_name: str) -> dict[str, Any]:
     """
     match = re.fullmatch(r"top_([1-9][0-9]{0,5})", short_name, re.ASCII)
     return {"kind": "top_k", "k": int(match[1])} if match else {"kind": short_name}
-
-
-def find_configured_metric(name: str) -> Any:
-    """Return the evaluation metric with the given name, or None if there is none.
-
-    It may be a built-in metric, or one from a scenario that this process has loaded. If both have the name, the
-    scenario's metric is returned.
-    """
-    return configured_metrics.get(name) or find_builtin_metric(name)
 
 
 def find_builtin_metric(name: str) -> Any:
