@@ -17,8 +17,9 @@ from dataclasses import dataclass
 from math import prod
 
 from fedsim.scenario.checks.compare_entries import FIXED_IN_VARIANTS
-from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.key_hints import suggest_scenario_key
 from fedsim.scenario.paper_names import TAG_KEYS, format_setting
+from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import ListNode, MappingEntry, MappingNode, Node, ScalarNode, yaml_node_to_python_value
 
@@ -54,7 +55,7 @@ def parse_axes(section: MappingNode, sections: Collection[str], report: Validati
             if first in _FIXED:
                 report.add_problem(entry.key_location, ("across", axis), f"cannot vary {key}: {_FIXED[first]}")
             elif first not in sections:
-                text = f"{key} does not start with a scenario key{did_you_mean(first, sections)}"
+                text = f"{key} does not start with a scenario key{suggest_scenario_key(first, sections, Scenario)}"
                 report.add_problem(entry.key_location, ("across", axis), text)
     if (count := prod(map(len, axes.values()))) > MAX_SETTINGS:
         report.add_problem(

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Collection, Container, Mapping
+
+from fedsim.plugins.typo_suggestions import did_you_mean
+from fedsim.scenario.config_types import map_option_names_to_dotted_keys
 
 _USUAL_NAMES = {
     "learning_rate": ("lr", "server_lr"),
@@ -30,3 +33,11 @@ def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, st
     synonyms = _USUAL_NAMES.get(name.lower().replace("-", "_"), ())
     keys = [key for key in synonyms if key in known] or [elsewhere[key] for key in synonyms if key in elsewhere]
     return f"; did you mean {keys[0]!r}?" if keys else ""
+
+
+def suggest_scenario_key(name: str, known: Collection[str], root: type) -> str:
+    """Return a hint for a key that a study changes. It may be misspelled, or lack its section."""
+    # A typo can give another section's key of one word, but hardly one of several words.
+    if "_" in name and (path := map_option_names_to_dotted_keys(root).get(name)):
+        return f"; did you mean {path!r}?"
+    return did_you_mean(name, known)

@@ -29,9 +29,10 @@ from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_sections_are_compatible
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.default_nodes import fill_gpu_nodes, unset_gpu_nodes
-from fedsim.scenario.error_messages import did_you_mean, escape_control_characters, format_value
+from fedsim.scenario.error_messages import escape_control_characters, format_value
 from fedsim.scenario.group_names import find_null_groups, suggest_group_names
 from fedsim.scenario.history import KeyPath
+from fedsim.scenario.key_hints import suggest_scenario_key
 from fedsim.scenario.path_variables import (
     expand_paths,
     get_folder_for_relative_paths,
@@ -519,7 +520,8 @@ def _find_sweep_problems(
         first = key.split(".")[0]
         known = [name for name in get_config_keys(Scenario) if name not in STUDY_SECTIONS | {"folder"}]
         if first not in known:
-            yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
+            hint = suggest_scenario_key(first, known, Scenario)
+            yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{hint}"
     for key, values in sweep.items():
         for index in _find_duplicate_value_indices(values):
             yield ("sweep", key, str(index)), f"{format_value(values[index])} is listed twice; remove the duplicate"

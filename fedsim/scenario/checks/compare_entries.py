@@ -24,7 +24,9 @@ from fedsim.scenario.config_types import (
     get_values_allowed_by_annotation,
 )
 from fedsim.scenario.error_messages import did_you_mean, format_value
+from fedsim.scenario.key_hints import suggest_scenario_key
 from fedsim.scenario.ready_made_entries import READY_MADE, REMOVED, personalize
+from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import (
     ListNode,
@@ -279,7 +281,7 @@ def _parse_compare_entry(
             report.add_problem(
                 entry.key_location,
                 (*path, key),
-                f"is not a scenario key{suffix}{did_you_mean(key, {**sections, **strategy_keys})}",
+                f"is not a scenario key{suffix}{suggest_scenario_key(key, {**sections, **strategy_keys}, Scenario)}",
             )
             valid = False
     name_entry = node.entries.get("name")
