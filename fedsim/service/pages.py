@@ -8,6 +8,7 @@ from typing import Any
 
 from fedsim.analysis.render.dashboard import render_chart, render_json
 from fedsim.analysis.results.facts import list_chart_caveats
+from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis
 from fedsim.analysis.views import dashboard_run
@@ -43,6 +44,7 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
     return {
         "title": runs.runs[0].title,
         "method": method.name,
+        "limits": [note.replace("`", "") for note in list_limits({"": results})],
         "shown": keys,
         "metrics": list_choices({key: runs.define(names[0]).display_name for key, names in quantities.items()}),
         "windows": list_windows(runs),

@@ -1,14 +1,15 @@
 """Show each warning of a study once, with the number of runs that it concerns.
 
 Runs log their warnings as usual. Inside `divert_warnings`, a filter on the logging handlers passes them to a function
-instead: a worker sends them to the study's process, and that one counts them.
+instead: a worker sends them to the study's process, and that one counts them. A run stores the warnings that limit its
+result, so a study that reuses it shows them again.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from functools import partial
@@ -38,6 +39,7 @@ class RunWarning(NamedTuple):
 
 _receiver: ContextVar[Callable[[RunWarning], object] | None] = ContextVar("receiver", default=None)
 _run: ContextVar[str | None] = ContextVar("run", default=None)
+_beside_result: ContextVar[set[str] | None] = ContextVar("beside_result", default=None)
 
 
 def read_warning(record: logging.LogRecord) -> RunWarning:
@@ -120,6 +122,26 @@ def repeat_warnings(kept: list[RunWarning]) -> None:
 
 
 @contextmanager
+def leave_limits_to_result() -> Iterator[None]:
+    """Do not log the limits that a study's runs have stored, because the caller prints them beside the result."""
+    token = _beside_result.set(set())
+    try:
+        yield
+    finally:
+        _beside_result.reset(token)
+
+
+def report_limits(run: str, texts: Collection[str]) -> None:
+    """Count the stored limits of a run that has ended, now or earlier."""
+    wordings = _beside_result.get()
+    for text in texts:
+        if wordings is None:
+            report_warning(RunWarning(run, text))
+        else:
+            wordings.add(_NUMBER.sub("#", text))
+
+
+@contextmanager
 def count_warnings() -> Iterator[None]:
     """Show the warnings of a study's runs when the block ends, and those of the study itself at once."""
     tally = _Tally()
@@ -159,7 +181,9 @@ class _Tally:
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
-            for by_run in self._texts.values():
+            for wording, by_run in self._texts.items():
+                if is_final and wording in (_beside_result.get() or ()):
+                    continue
                 runs = sorted(by_run.keys() - {UNCOUNTED})
                 for text in by_run[runs[0] if runs else UNCOUNTED]:
                     differs = any(text not in by_run[run] for run in runs)

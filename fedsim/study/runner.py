@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
+from fedsim.metrics.limits import read_limits
 from fedsim.scenario.sections import get_requested_device
 from fedsim.store.service_sink import check_service_token
 from fedsim.study.cards.progress import Progress
@@ -20,6 +21,7 @@ from fedsim.study.run_execution import (
     explain_why_runs_are_repeated,
     split_finished_and_pending_runs,
 )
+from fedsim.study.run_warnings import report_limits
 from fedsim.study.stored_runs import note_replaced_runs
 from fedsim.study.workers import WorkerPool, run_study_jobs
 from fedsim.system.signals import StopSignals
@@ -109,6 +111,9 @@ class StudyRunner:
             # An idle worker must not hold a GPU or a Ray session.
             pool=self.pool if _are_serial_on_local_cpu(plan) else None,
         )
+        for index, result in results.items():
+            if plan[index].trial is None:
+                report_limits(result.folder.name, read_limits(result.summary).values())
         return [results[index] for index in range(len(plan))]
 
     def expecting(self, runs: Sequence[PlannedRun]) -> StudyRunner:

@@ -103,15 +103,17 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
         query = "&".join(f"run={run['run']}" for own in runs for run in own)
         page.goto(f"{address}/#/compare?metric=test_accuracy&{query}")
         expect(page.locator("#results tbody th")).to_have_text(NAMES, timeout=BUSY_MS)
-        expect(page.locator(".legendtext")).to_have_text(NAMES, timeout=BUSY_MS)
-        assert read_strokes(page.locator(".legendlines .js-line")) == colors
+        expect(page.locator(".chips a")).to_have_text(NAMES, timeout=BUSY_MS)
+        expect(page.locator(".points:has(.point)")).to_have_count(5, timeout=BUSY_MS)
+        assert read_strokes(page.locator(".js-line"))[-5:] == colors
+        expect(page.locator(".legendtext")).to_have_count(0)
         cells = page.locator("#results tbody td").all_inner_texts()
         assert [text.split()[0] for text in cells] == [f"{100 * mean:.1f}" for mean in means]
         assert all(text in page.inner_text("main") for text in ("deviation over 2 seeds", "band: range", "mean model"))
 
         page.locator("#tuning summary").first.click()
         page.get_by_role("link", name="Compare these trials").click()
-        expect(page.locator(".legendtext")).to_have_count(2)
+        expect(page.locator(".chips a")).to_have_count(2)
         expect(page.locator(".hint")).to_contain_text("held-out training data")
         page.get_by_role("link", name="Runs", exact=True).click()
         page.get_by_label("Runs or trials").select_option("out")

@@ -19,6 +19,7 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
@@ -27,6 +28,7 @@ from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
+from fedsim.metrics.limits import ISOLATION, read_limits
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS
@@ -194,6 +196,9 @@ def _list_average_rounds(results: Results, label: str) -> list[str]:
 
 
 def _gossip_isolation(results: Results, label: str, metric: str) -> Iterator[str]:
+    # Only the runs of earlier releases lack this limit.
+    if any(ISOLATION in read_limits(summary) for summary in results.summaries[label]):
+        return
     means = []
     if metric == GENERAL:
         for run in _list_gossip_runs(results, label):
@@ -303,6 +308,7 @@ def list_chart_caveats(settings: Settings, metric: str) -> tuple[str, ...]:
 
 
 def _describe_study(settings: Settings) -> Iterator[str]:
+    yield from list_limits(settings)
     runs = (run for results in settings.values() for group in results.groups.values() for run in group)
     yield from describe_units_of_epsilon(run.get_summary_section("privacy") for run in runs)
     prepared = [

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 _PAIRING = (
     "Mean over seeds with 95% confidence interval. Runs are paired by their seeds, and "
     "p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
-    "the interval excludes zero."
+    "the adjusted p is below 0.05."
 )
 _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
@@ -259,7 +259,7 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
     results = comparison._results
     labels = comparison.labels
-    target = comparison.target
+    target = comparison.requested_target
     measures = {m.name: m for m in comparison.measures if any(results.is_measured(m.metric, label) for label in labels)}
     scores = [name for name in measures if results.runs.catalog.higher_is_better(name)]
     if any(name.startswith("personal_") for name in scores):  # The per-client plots show the others.
@@ -311,6 +311,7 @@ def build_differences_table(results: Results, metric: str, paired: Paired, perce
     table = build_paired_table(
         _PAIRING, paired, results.titles, shown, write=partial(format_interval, metric=metric, percent=percent)
     )
-    sides = {label: _SIDES[own.sign_if_significant] for label, own in paired.differences.items() if is_tested}
+    decided = [label for label, p in paired.p_holm.items() if is_tested and p < 1 - CONFIDENCE_LEVEL]
+    sides = {label: _SIDES[paired.differences[label].sign_if_significant] for label in decided}
     table = replace(table, header=("Method", subject, *table.header[2:]))
     return add_columns(table, {"": [sides.get(label, "") for label in paired.values]})

@@ -155,10 +155,15 @@ def compare(
     from fedsim.analysis.comparison_grid import ComparisonGrid
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target_metric_value
+    from fedsim.study.run_warnings import leave_limits_to_result
     from fedsim.study.search.tuning_options import read_tuning_request
 
     line = ProgressLine()
-    with exit_on_interrupt_signal(), nullcontext() if quiet or details else line.showing() as progress:
+    with (
+        exit_on_interrupt_signal(),
+        leave_limits_to_result(),
+        nullcontext() if quiet or details else line.showing() as progress,
+    ):
         comparison = run_all(
             loaded,
             seeds=seed_list,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from typing import Any
 
@@ -16,8 +15,6 @@ from fedsim.graphs.graph import has_one_way_edge
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.plugins.extension_point import is_users
 from fedsim.strategies.peers.shares import compute_shares, explain_missing_shares, follow_work
-
-log = logging.getLogger("fedsim")
 
 MAX_DIRECTED_BIAS = 0.05
 """Above this `objective_tv`, a custom graph with directed edges gets a warning."""
@@ -65,7 +62,7 @@ class ReportBias(RoundFeature):
         if self._has_custom_directed_edges and (bias := self._compute_bias() or 0.0) > MAX_DIRECTED_BIAS:
             fact = f"the directed edges may favor some clients: {OBJECTIVE_TV} is {bias:.2f}"
             remedy = "absences also cause bias, so compare it with a run that uses each edge both ways"
-            log.warning("strategy.topology: warning: %s; %s", fact, remedy)
+            self.loop.warn_of_whole_run("directed_edges", f"strategy.topology: warning: {fact}; {remedy}")
 
     def summarize(self) -> dict[str, Any]:
         if self.why_missing is not None:

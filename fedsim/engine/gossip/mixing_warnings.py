@@ -9,8 +9,9 @@ import numpy as np
 
 from fedsim.engine.gossip.loop import GossipLoop
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.metrics.limits import BARE_GOSSIP, ISOLATION
 from fedsim.participation.departures import Departures
-from fedsim.strategies.peers.isolation import describe_isolation
+from fedsim.strategies.peers.isolation import describe_bare_ring, describe_isolation
 from fedsim.strategies.peers.mean_model import describe_inactive
 from fedsim.strategies.peers.shares import describe_favoring_graph
 
@@ -31,9 +32,12 @@ class MixingWarnings(RoundFeature):
         strategy = self.loop.strategy
         weights = self.loop.experiment.population.weights
         if round == 1 and (text := describe_favoring_graph(strategy.rule, strategy.environment_info, weights)):
-            log.warning("strategy.topology: warning: %s", text)
+            self.loop.warn("favoring_graph", f"strategy.topology: warning: {text}")
 
     def after_step(self, record: RoundRecord) -> None:
+        text = describe_bare_ring(self.loop.strategy.rule)
+        if text and len(record.outcome.cohort) < len(self.loop.experiment.population.training_clients):
+            self.loop.keep_limit(BARE_GOSSIP, text)
         network = self.loop.strategy.rule.asynchronous
         pending = self.loop.progress.gossip.pending
         if network is None or network.max_waiting is not None or self._has_warned:
@@ -51,12 +55,14 @@ class MixingWarnings(RoundFeature):
         progress = self.loop.progress
         mean = progress.isolated_sum / max(1, progress.training_rounds)
         if text := describe_isolation(loop.strategy.rule, mean):
-            log.warning("strategy.topology: warning: %s", text)
+            loop.warn_of_whole_run(ISOLATION, f"strategy.topology: warning: {text}")
         active = loop.find_active()
         weights = loop.experiment.population.weights
         if text := describe_inactive(loop.strategy.rule, active, weights):
-            log.warning("strategy.mean_of: warning: %s", text)
+            loop.warn_of_whole_run("mean_of", f"strategy.mean_of: warning: {text}")
         elif active is not None:
             is_gone = Departures(loop.experiment.process, progress.round).find_departed(progress.round)
             if text := describe_inactive(loop.strategy.rule, active & ~is_gone, weights):
-                log.warning("strategy.mean_of: warning: %s; a trace then needs `cycle: false`", text)
+                loop.warn_of_whole_run(
+                    "mean_of", f"strategy.mean_of: warning: {text}; a trace then needs `cycle: false`"
+                )

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import logging
-
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.participation.departures import Departures
-
-log = logging.getLogger("fedsim")
 
 
 class WarnOfDepartedClients(RoundFeature):
@@ -32,11 +28,10 @@ class WarnOfDepartedClients(RoundFeature):
             is_applied &= coefficients.stale is not None and coefficients.stale != 0
         if count := int(is_applied.sum()):
             self._is_watching = False
-            log.warning(
-                "strategy: warning: in round %d, the rule applies the stored updates of clients that have left for "
-                "good (%d of %d), as after `leaves_at`; these can push the model beyond every client's optimum, which "
-                "objective_tv does not show; compare with a rule that stores no updates, such as fedavg or fedau",
-                record.number,
-                count,
-                len(is_applied),
+            self.loop.warn(
+                "departed_clients",
+                f"strategy: warning: in round {record.number}, the rule applies the stored updates of clients that "
+                f"have left for good ({count} of {len(is_applied)}), as after `leaves_at`; these can push the model "
+                "beyond every client's optimum, which objective_tv does not show; compare with a rule that stores no "
+                "updates, such as fedavg or fedau",
             )

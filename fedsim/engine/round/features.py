@@ -14,6 +14,7 @@ from fedsim.engine.round.early_stopping import StopConditions
 from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.forgotten_updates import CheckUpdateAges
 from fedsim.engine.round.groups import ReportGroups
+from fedsim.engine.round.limits import ReportLimits
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.privacy import PrivacyAccount
@@ -54,6 +55,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
         yield ReportGroups(loop)
     yield PauseReporter(loop)
     yield WarnOfUnusedClients(loop)
+    yield ReportLimits(loop)
     yield ClockDrift.create(scenario)
     if experiment.privacy_ledger is not None:
         yield PrivacyAccount(loop, experiment.privacy_ledger)

@@ -14,6 +14,7 @@ Whatever is optional joins as a `RoundFeature`.
 
 from __future__ import annotations
 
+import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -33,10 +34,13 @@ from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
+from fedsim.metrics.limits import LIMITS
 from fedsim.participation import ScheduleHash
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.system.signals import StopSignals
+
+log = logging.getLogger("fedsim")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -125,6 +129,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     timing_history: dict[str, deque[float]] = field(default_factory=dict)
     latest_results: dict[str, Any] = field(default_factory=lambda: {"final": {}})
     """The latest evaluation, and what features keep for the summary. Checkpoints save it."""
+    whole_run_limits: dict[str, str] = field(default_factory=dict)
+    """The limits that further rounds could remove. Checkpoints do not save them."""
     status: str = "completed"
     stop_reason: str | None = None
     all_rounds_empty: bool = True
@@ -350,6 +356,22 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     def last_round(self) -> int:
         """The last completed round, or 0."""
         return 0 if self._state is None else self.progress.round
+
+    def warn(self, kind: str, text: str) -> None:
+        """Log what limits the result, and keep the first text of each kind for the summary."""
+        log.warning("%s", text)
+        self.keep_limit(kind, text)
+
+    def keep_limit(self, kind: str, text: str) -> None:
+        """Keep a limit for the summary without logging it."""
+        kept = self.latest_results.get(LIMITS, {})
+        if kind not in kept:
+            self.latest_results[LIMITS] = {**kept, kind: text}
+
+    def warn_of_whole_run(self, kind: str, text: str) -> None:
+        """Log and keep a limit that a resumed run must find anew."""
+        log.warning("%s", text)
+        self.whole_run_limits[kind] = text
 
     def summarize_features(self) -> dict[str, Any]:
         """Return the features' entries of the run's summary."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import numpy as np
@@ -15,8 +14,6 @@ from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.events import Notice
 from fedsim.server.base import ServerState
-
-log = logging.getLogger(__name__)
 
 INCOMPLETE_MODEL_WARNING = (
     "the global model has no trained values for the private parameters, so {} use their initial values"
@@ -65,10 +62,11 @@ class PersonalEvaluation(RoundFeature):
                     getattr(scores, name)[positions[node]] = values
         if may_warn and scores.has_state.any():
             self._warned = True
-            log.warning(
-                "evaluate.clients scores the global model, although client.work (%s) keeps state for each client. If "
-                "the state is part of the client's model, add a method personalize(module, state) that applies it.",
-                work.name,
+            self.loop.warn(
+                "unscored_state",
+                f"evaluate.clients scores the global model, although client.work ({work.name}) keeps state for each "
+                "client. If the state is part of the client's model, add a method personalize(module, state) that "
+                "applies it.",
             )
         return scores
 
@@ -87,14 +85,14 @@ class PersonalEvaluation(RoundFeature):
         tests = select_client_test_data(self.experiment.data)
         if tests is None:
             key = "data.test_per_client" if hasattr(self.experiment.scenario.data, "test_per_client") else "validation"
-            log.warning(
+            self.loop.warn(
+                "scored_on_training_examples",
                 "evaluate.clients: clients are scored on their training examples, because no test example belongs to "
-                "a client. The scores are too high; set `%s` to hold out examples of each client",
-                key,
+                f"a client. The scores are too high; set `{key}` to hold out examples of each client",
             )
         elif missing := int((tests.num_examples == 0).sum()):
             text = f"{missing:,} of {len(tests.num_examples):,} clients have no test example and are not scored"
-            log.warning("evaluate.clients: %s", text)
+            self.loop.warn("unscored_clients", f"evaluate.clients: {text}")
 
     def explain_missing_private_parameters(self) -> str | None:
         """Return a note that the global model lacks the private parameters. If nothing else is scored, warn instead."""
@@ -102,9 +100,8 @@ class PersonalEvaluation(RoundFeature):
         if experiment.task is None or not experiment.trainer.segments.private_names:
             return None
         if experiment.client_evaluation is None:
-            log.warning(
-                "%s; set `evaluate: {clients: all}` to evaluate the personal models (personal_*)",
-                INCOMPLETE_MODEL_WARNING.format("the metrics test_*"),
-            )
+            fact = INCOMPLETE_MODEL_WARNING.format("the metrics test_*")
+            remedy = "set `evaluate: {clients: all}` to evaluate the personal models (personal_*)"
+            self.loop.warn("incomplete_model", f"{fact}; {remedy}")
             return None
         return f"{INCOMPLETE_MODEL_WARNING.format('test_* and client_*')}; personal_* uses each client's own model"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -15,8 +14,6 @@ from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.server.base import RoundResult
 from fedsim.strategies.robust import RobustRule
-
-log = logging.getLogger("fedsim")
 
 LONG_INTERVAL = 20
 """Shorter intervals occur by chance even among frequent clients."""
@@ -42,7 +39,7 @@ class StepWarnings(RoundFeature):
             if option not in self._warned:
                 self._warned.add(option)
                 section = "strategy" if rule is experiment.scenario.strategy else "strategy.inner"
-                log.warning("%s.%s: warning: in round %d, %s", section, option, record.number, text)
+                self.loop.warn(option, f"{section}.{option}: warning: in round {record.number}, {text}")
 
 
 def _find_dominant_client(rule: object, outcome: RoundResult, population: Population) -> Iterator[tuple[str, str]]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from typing import Any
 
@@ -12,9 +11,8 @@ from fedsim.core.client_names import UNKNOWN
 from fedsim.core.contracts import Vector
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.metrics.limits import OFFLINE_CLIENTS
 from fedsim.participation.traces.nesting import PlacedTrace, find_traces
-
-log = logging.getLogger("fedsim")
 
 
 class WarnOfUnusedClients(RoundFeature):
@@ -61,14 +59,14 @@ class WarnOfUnusedClients(RoundFeature):
         if len(is_unused) < 5 * is_unused.sum() and not is_unused.all():
             has_dropouts = any(one.trace.dropouts for one in self._traces)
             is_listed = all(len(one.trace.clients) == len(one.ids) for one in self._traces)
-            log.warning(
-                "participation: warning: %d of %d clients never train, because in all %d rounds of the trace they are "
-                "%s; %s; `fedsim participation` shows the log",
-                is_unused.sum(),
-                len(is_unused),
-                last_round,
-                "offline or drop out" if has_dropouts else "offline",
-                "use a busier part of the log, or more rounds" if is_listed else "`assign: random` gives all a device",
+            cause = "offline or drop out" if has_dropouts else "offline"
+            remedy = (
+                "use a busier part of the log, or more rounds" if is_listed else "`assign: random` gives all a device"
+            )
+            self.loop.warn_of_whole_run(
+                OFFLINE_CLIENTS,
+                f"participation: warning: {is_unused.sum()} of {len(is_unused)} clients never train, because in all "
+                f"{last_round} rounds of the trace they are {cause}; {remedy}; `fedsim participation` shows the log",
             )
 
     def _estimate_needed_seconds(self, one: PlacedTrace, round: int) -> float | Vector:

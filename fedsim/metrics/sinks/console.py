@@ -14,6 +14,7 @@ from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
+from fedsim.metrics.limits import BARE_GOSSIP, describe_shortfalls, read_limits
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registration import BUILT_IN
@@ -265,6 +266,11 @@ def format_run_result(
         table["scores"] = f"unreliable: {leak}"
     if baseline := describe_naive_forecast(end.summary.get(FORECAST)):
         table["baseline"] = baseline
+    if shortfalls := describe_shortfalls(end.summary):
+        table["attendance"] = "; ".join(shortfalls)
+    # The run has logged its other limits.
+    if bare := read_limits(end.summary).get(BARE_GOSSIP):
+        table["strategy"] = bare
     if privacy := end.summary.get("privacy"):
         table |= describe_guarantee(privacy)
         if "dp_epsilon_by_tenth.1" not in final:

@@ -29,7 +29,7 @@ export function showCompare(main, params) {
   const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
   const panels = h("div", { className: "panels compared" });
   const rows = ({ runs, x, metric }) => [["group", "run", "seed", "round", x, metric], ...runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
-  const draw = chartGrid(panels, "fedsim-compare", (value, k) => ({ className: "tall", log: value.log || params.get("log") === "1", rows: () => rows(compared[k]) }));
+  const draw = chartGrid(panels, "fedsim-compare", (value, k) => ({ className: "tall", hasOutsideLegend: true, log: value.log || params.get("log") === "1", rows: () => rows(compared[k]) }));
   const differences = h("section", { className: "card table-card", "aria-label": "Differences" });
   const problem = h("div", {}, h("p", { className: "quiet" }, "Loading ..."));
   const results = resultsTable();

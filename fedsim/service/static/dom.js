@@ -8,6 +8,9 @@ export function h(tag, attributes = {}, ...children) {
   return node;
 }
 
+// Return the children for a note in which backticks enclose code.
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, k) => (k % 2 ? h("code", {}, part) : part));
+
 export function svg(tag, attributes = {}, ...children) {
   const node = fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes);
   node.append(...children);

@@ -1,5 +1,6 @@
 // Draw the charts that fedsim/analysis/render/dashboard.py sends. The service chooses what they show.
 import { Chart, band, color, cssVariable, escapeLabel, line } from "./charts.js";
+import { withCode } from "./dom.js";
 import { capitalize } from "./format.js";
 
 const axis = (text, more) => ({ title: { text: escapeLabel(text), standoff: 4 }, ...more });
@@ -66,7 +67,7 @@ export function chartGrid(container, prefix, customize = () => ({})) {
     [...cards.values()].forEach((card, index) => {
       if (container.children[index] !== card.node) container.insertBefore(card.node, container.children[index] ?? null);
       card.value = values[index];
-      card.hint.textContent = card.value.caption;
+      card.hint.replaceChildren(...withCode(card.value.caption));
       card.refresh();
     });
     focused?.focus({ preventScroll: true });

@@ -1,5 +1,5 @@
 // The main table of the comparison page, as `fedsim table` makes it, with its exports.
-import { buildQuery, downloadFile, errorNotice, fetchJson, h } from "./dom.js";
+import { buildQuery, downloadFile, errorNotice, fetchJson, h, withCode } from "./dom.js";
 
 const SPREADS = { sd: "standard deviation", ci: "95% confidence interval", none: "none" };
 const EXPORTS = [["LaTeX", "latex", "tex", "application/x-tex"], ["Markdown", "markdown", "md", "text/markdown"], ["CSV", "csv", "csv", "text/csv"]];
@@ -40,7 +40,7 @@ export function renderTable({ header, row_titles: titles, rows, notes, tuning },
     spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, text))));
   const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, name)), cells.map(cell)));
   const table = h("table", { id }, h("thead", {}, heads), h("tbody", {}, lines));
-  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table), h("p", { className: "quiet" }, notes.join(" ")), ...(tuning ? renderTuning(tuning) : [])];
+  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table), h("p", { className: "quiet" }, withCode(notes.join(" "))), ...(tuning ? renderTuning(tuning) : [])];
 }
 
 // One line for each method, which opens to its trials. A run that the service has found links to its page.

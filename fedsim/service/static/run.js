@@ -1,6 +1,6 @@
 // The page of one run.
 import { metricMenu, smoothing } from "./controls.js";
-import { announce, buildQuery, errorNotice, fetchJson, follow, h, offer } from "./dom.js";
+import { announce, buildQuery, errorNotice, fetchJson, follow, h, offer, withCode } from "./dom.js";
 import { capitalize, formatDateTime, formatInteger, progressBar, statusBadge } from "./format.js";
 import { chartGrid } from "./panels.js";
 
@@ -15,7 +15,7 @@ export function showRun(main, id, params) {
   const notices = h("details", { className: "card", hidden: true });
   const draw = chartGrid(panels, id);
   let shown = {};
-  main.replaceChildren(head, problem, controls, panels, notices, details);
+  main.replaceChildren(head, problem, notices, controls, panels, details);
   const page = follow(read, show, (error) => {
     if (!shown.run) head.replaceChildren(h("p", {}, h("a", { href: "#/" }, "All runs")));
     problem.replaceChildren(errorNotice(error.status === 404 ? new Error("There is no such run in this store.") : error));
@@ -43,12 +43,14 @@ export function showRun(main, id, params) {
     if (content === shown) return run.status === "running";
     document.title = `${content.title} · fedsim`;
     const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge(run.status, run.updated), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
-    head.replaceChildren(title, runMetadata(run, content.method), tiles(run, content.latest));
+    head.replaceChildren(title, runMetadata(run, content.method), tiles(run, content.latest), ...content.limits.map((text) => h("p", { className: "notice" }, text)));
     controls.hidden = false;
     offer(axes, Object.entries(content.axes), view.x ?? "round");
     smooth.update(content.windows);
     draw(content.charts);
     notices.replaceChildren(...noticeTable(messages));
+    // A long list of failures would push the charts off the screen.
+    if (notices.hidden) notices.open = messages.length <= 5;
     notices.hidden = !messages.length;
     if (run.status !== shown.run?.status) details.replaceChildren(...detailSections(run));
     announce(`Round ${run.round}`);
@@ -69,7 +71,7 @@ function tiles(run, { rows }) {
 }
 
 function noticeTable(message) {
-  const rows = message.toReversed().map((one) => h("tr", {}, h("td", { className: "num" }, String(one.round)), h("td", {}, one.kind), h("td", { className: "num" }, one.client === null ? "" : String(one.client)), h("td", {}, one.text)));
+  const rows = message.toReversed().map((one) => h("tr", {}, h("td", { className: "num" }, String(one.round)), h("td", {}, one.kind), h("td", { className: "num" }, one.client === null ? "" : String(one.client)), h("td", {}, withCode(one.text))));
   const heads = ["Round", "Kind", "Client", "Message"].map((text) => h("th", { scope: "col" }, text));
   return [h("summary", {}, `Warnings and failures (${message.length}${message.length === 200 ? " latest" : ""})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Warnings and failures" }, h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
 }
