@@ -223,6 +223,9 @@ class Behaviors:
     ranks_by_time_online: bool = since(
         "0.9", "Under a trace, the clients' shares of time online define the tenths by which metrics are reported."
     )
+    ranks_unscored_clients: bool = since(
+        "0.10", "The tenths of `client_accuracy_p1` and its like are those of all clients, not only the scored ones."
+    )
 
     # Privacy
     restricts_amplification: bool = corrected_in(

@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
+from fedsim.metrics.tenths import TENTHS
 
 MODEL_KINDS = ("client", "personal", "last_seen")
 """The models that a client can be evaluated with: the global model, its personal model, or the one it last trained."""
@@ -20,6 +21,7 @@ SHARED_TEST_SET = "the whole test set"
 PREFIX = "per_client."
 """The common prefix of the names under which per-client scores are stored."""
 CLIENTS, PROBABILITY, ABSENCE = (f"{PREFIX}{name}" for name in ("id", "probability", "absence"))
+TENTH = f"{PREFIX}tenth"
 
 Vectors = dict[str, npt.NDArray[np.generic]]
 
@@ -38,6 +40,7 @@ class ClientScores:
     rounds_absent : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for a client
         that never took part.
     probabilities : (M,) the participation probabilities, or None if they are unknown or all equal.
+    tenths : (M,) each client's tenth among all clients. None if all have a score, so that `probabilities` tell.
     """
 
     metric: str
@@ -46,6 +49,7 @@ class ClientScores:
     included: Mapping[str, Mask]
     rounds_absent: Vector
     probabilities: Vector | None
+    tenths: Ids | Vector | None = None
 
     def get_scores_of_included_clients(self, kind: str) -> Vector:
         """Return each client's evaluation score, with NaN for the clients that the summary statistics leave out.
@@ -61,6 +65,8 @@ class ClientScores:
         arrays |= {ABSENCE: self.rounds_absent} | (
             {} if self.probabilities is None else {PROBABILITY: self.probabilities}
         )
+        if self.tenths is not None:
+            arrays[TENTH] = self.tenths.astype(np.float64)
         return {CLIENTS: self.clients, **{name: vector.astype(np.float32) for name, vector in arrays.items()}}
 
     @classmethod
@@ -76,7 +82,19 @@ class ClientScores:
         values = {kind: floats[name] for kind in MODEL_KINDS if (name := f"{PREFIX}{kind}_{metric}") in floats}
         counted = {kind: np.isfinite(array) for kind, array in values.items()}
         clients = vectors[CLIENTS].astype(np.int64).reshape(-1)
-        return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY))
+        return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY), floats.get(TENTH))
+
+
+def number_tenths(probabilities: Vector, ranked: Ids) -> Ids:
+    """Return each client's tenth among the `ranked` ones, from 1 for the rarest, and 0 for the others.
+
+    >>> number_tenths(np.linspace(1, 0, 12), np.arange(1, 12)).tolist()
+    [0, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 1]
+    """
+    tenths = np.zeros(len(probabilities), np.int64)
+    for number, part in enumerate(np.array_split(np.argsort(probabilities[ranked], kind="stable"), TENTHS), 1):
+        tenths[ranked[part]] = number
+    return tenths
 
 
 def average_scores_by_rounds_absent(values: Vector, absence: Vector) -> dict[range, float]:

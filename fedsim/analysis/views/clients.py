@@ -14,7 +14,7 @@ from fedsim.analysis.results.grouped import Results, Summaries
 from fedsim.analysis.results.vectors import read_client_scores
 from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.analysis.views.table import Table
-from fedsim.metrics.client_scores import ClientScores, average_scores_by_rounds_absent
+from fedsim.metrics.client_scores import ClientScores, average_scores_by_rounds_absent, number_tenths
 from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
 from fedsim.metrics.tenths import AXIS, TENTHS, collect_tenths
 from fedsim.privacy.description import describe_guarantee
@@ -22,7 +22,6 @@ from fedsim.store.database import Store
 
 MODEL_LABELS = {"client": "global model", "personal": "personal model", "last_seen": "model as last seen"}
 """The legend label of each model that a client can be evaluated with."""
-_DECILES = 10
 
 CurvePoints = tuple[Rounds, Vector, Vector]
 """One run's curve as three arrays: an integer id for each point, by which seeds are matched, and the x and y values."""
@@ -51,7 +50,8 @@ def _average_scores_by_participation(scores: ClientScores, kind: str) -> CurvePo
         return None
     # As in the metrics, the deciles are always those of the clients that are not held out.
     trained = np.flatnonzero(scores.included["client"])
-    deciles = np.array_split(trained[np.argsort(scores.probabilities[trained], kind="stable")], _DECILES)
+    tenths = number_tenths(scores.probabilities, trained) if scores.tenths is None else scores.tenths
+    deciles = [trained[tenths[trained] == number] for number in range(1, TENTHS + 1)]
     members = {k: part[counted] for k, part in enumerate(deciles) if (counted := scores.included[kind][part]).any()}
     values = scores.values[kind].astype(np.float64)
     shown = trained[scores.included[kind][trained]]

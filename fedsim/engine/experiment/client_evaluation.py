@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -31,9 +31,11 @@ from fedsim.metrics.client_scores import (
     SHARED_TEST_SET,
     ClientScores,
     average_scores_by_rounds_absent,
+    number_tenths,
 )
 from fedsim.metrics.measured.groups import PREFIX_BY_MODEL_KIND
 from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
+from fedsim.metrics.missing_tenths import MISSING_TENTHS, NO_TEST_EXAMPLE, NOT_SAMPLED
 from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.membership import Membership
 from fedsim.scenario import Scenario
@@ -62,14 +64,37 @@ class PersonalScores:
 
 
 @dataclass(frozen=True)
+class ClientRanking:
+    """The participation `rates` (N,), and the `clients` that they sort into tenths, whether scored or not."""
+
+    rates: Vector
+    clients: Ids
+
+    @cached_property
+    def tenths(self) -> Ids:
+        """(N,) each client's tenth from 1, or 0 if it is not ranked."""
+        return number_tenths(self.rates, self.clients)
+
+    def average(self, name: str, scored: Ids, scores: Vector) -> dict[str, float]:
+        """Return the mean score of each tenth in which a client has one."""
+        values = np.full(len(self.rates), np.nan)
+        values[scored] = scores
+        return average_by_participation_decile(name, values[self.clients], self.rates[self.clients])
+
+    def explain_empty_tenths(self, evaluated: Ids, num_examples: Ids) -> dict[str, str]:
+        """Return the reason for each tenth without an evaluated client."""
+        empty = np.setdiff1d(np.arange(1, DECILES + 1), self.tenths[evaluated])
+        return {str(k): NOT_SAMPLED if num_examples[self.tenths == k].any() else NO_TEST_EXAMPLE for k in empty}
+
+
+@dataclass(frozen=True)
 class ClientEvaluation:
     """Evaluates models on each client's own data, and summarizes the scores as metrics such as the mean and quantiles.
 
     Attributes
     ----------
     evaluator : computes the score of each of the M evaluated clients.
-    probabilities : (M,) their participation probabilities, used to report scores by decile of participation. None if
-        the probabilities are unknown or all equal, or if there are fewer than ten clients.
+    ranking : sorts the clients into tenths. None if their rates are unknown or equal, or if they are fewer than ten.
     description : the metric and the data that are used, for the run's summary.
     is_held_out : (M,) whether a client is held out, so that it never trains.
     has_personal_models : whether clients keep personal models during training, as in FedPer. If so, the workers
@@ -80,13 +105,18 @@ class ClientEvaluation:
     """
 
     evaluator: ClientEvaluator
-    probabilities: Vector | None
+    ranking: ClientRanking | None
     description: Mapping[str, Any]
     is_held_out: Mask
     has_personal_models: bool = False
     evaluates_last_trained: bool = False
     weights: Ids | None = None
     named_groups: Mapping[str, Mask] = field(default_factory=dict)
+
+    @property
+    def probabilities(self) -> Vector | None:
+        """(M,) the evaluated clients' rates, if there are tenths."""
+        return None if self.ranking is None else self.ranking.rates[self.evaluator.clients]
 
     def evaluate(
         self,
@@ -122,6 +152,8 @@ class ClientEvaluation:
         }
         absence = np.where(last > 0, round - last, np.nan)
         scores = ClientScores(metric.name, ids, values, counted, absence, self.probabilities)
+        if self.ranking is not None and np.isfinite(values["client"][trains]).sum() < len(self.ranking.clients):
+            scores = replace(scores, tenths=self.ranking.tenths[ids])
         metrics = self._summarize_client_scores(
             scores, {"seen": seen, "never_seen": trains & ~seen, "held_out": self.is_held_out}
         )
@@ -148,15 +180,14 @@ class ClientEvaluation:
         A group of clients, such as the held-out ones, gets no metrics if it is empty.
         """
         metrics = dict[str, float]()
-        trains = ~self.is_held_out
         for kind, values in scores.values.items():
             prefix = f"{kind}_{scores.metric}"
             counted = scores.get_scores_of_included_clients(kind)
             metrics |= summarize_per_client_metric(prefix, counted, self.evaluator.metric.better)
             if self.weights is not None and (known := ~np.isnan(counted)).any():
                 metrics[f"{prefix}_mean"] = float(np.average(counted[known], weights=self.weights[known]))
-            if self.probabilities is not None:
-                metrics |= average_by_participation_decile(prefix, counted[trains], self.probabilities[trains])
+            if self.ranking is not None:
+                metrics |= self.ranking.average(prefix, scores.clients, counted)
             for key in GROUPS_BY_MODEL_KIND[kind]:
                 if len(group_scores := values[groups[key] & ~np.isnan(values)]):
                     metrics[f"{prefix}_{key}"] = float(group_scores.mean())
@@ -281,14 +312,18 @@ def create_client_evaluation(
     test_data = select_client_test_data(data)
     counts = data.num_examples if test_data is None else test_data.num_examples
     chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
-    probabilities = None if rates is None else rates[chosen]
-    held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)[chosen]
-    if probabilities is not None and ((~held_out).sum() < DECILES or not np.ptp(probabilities[~held_out])):
-        probabilities = None
+    held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+    ranks_all = get_behaviors().ranks_unscored_clients
+    ranked = np.flatnonzero(~held_out) if ranks_all else chosen[~held_out[chosen]]
+    ranking = None
+    if rates is not None and len(ranked) >= DECILES and np.ptp(rates[ranked]):
+        ranking = ClientRanking(rates, ranked)
     clients = ClientEvaluator(evaluator, task.metrics[0], chosen, _choose_fine_tuning(scenario))
     evaluated_on = ON_TRAINING_EXAMPLES if test_data is None else "the own test part of each client"
     evaluated_on = SHARED_TEST_SET if scenario.evaluate.shared_test else evaluated_on
     description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": evaluated_on}
+    if ranking is not None and ranks_all and len(chosen) < data.num_clients:
+        description[MISSING_TENTHS] = ranking.explain_empty_tenths(chosen, counts)
     if segments.private_names and has_server(scenario.strategy):
         description["global_model"] = "incomplete"
     buffers = segments.shared.buffers
@@ -300,7 +335,7 @@ def create_client_evaluation(
     for name in (name for name, members in named.items() if not members.any()):
         log.warning("evaluate.clients: no client of the group %s is scored, so it has no score of its own", name)
     return ClientEvaluation(
-        clients, probabilities, description, held_out, has_own_models, scenario.evaluate.last_seen, weights, named
+        clients, ranking, description, held_out[chosen], has_own_models, scenario.evaluate.last_seen, weights, named
     )
 
 

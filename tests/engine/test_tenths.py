@@ -1,0 +1,62 @@
+"""The tenths of the per-client scores are those of all clients, also if some have no score."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.metrics.client_scores import ClientScores
+from fedsim.metrics.missing_tenths import NO_TEST_EXAMPLE, NOT_SAMPLED, describe_tenth
+from fedsim.participation.held_out_clients import draw_held_out_clients
+from tests.sequences.helpers import build
+
+DATA = {"dataset": "table", "path": "train.csv", "test_path": "test.csv", "client": "user", "label": "y"}
+KEYS = {"participation": {"kind": "trace", "file": "log.csv", "round_s": 10}, "evaluate": {"clients": "all"}}
+RANKS = np.random.default_rng(0).permutation(40)
+
+
+@pytest.fixture(autouse=True)
+def only_the_more_present_half_has_test_rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = pd.DataFrame(np.random.default_rng(1).normal(size=(120, 2)), columns=["x", "y"])
+    rows["user"] = rows.index % 40
+    rows[:40].to_csv("train.csv", index=False)
+    rows[(rows.index >= 40) & (RANKS[rows.user] >= 20)].to_csv("test.csv", index=False)
+    pd.DataFrame({"user": range(40), "start": 0, "end": 10 * (RANKS + 1)}).to_csv("log.csv", index=False)
+
+
+def evaluate(**keys):
+    experiment = build(DATA, "mlp", **KEYS | keys)
+    evaluation = experiment.client_evaluation
+    return *evaluation.evaluate([(experiment.trainer.create_initial_model(), None)], 0), evaluation.description
+
+
+@pytest.mark.parametrize(("clients", "held_out"), [("all", None), ("all", 0.25), (3, None)])
+def test_tenths_equal_those_of_pandas(clients, held_out):
+    metrics, scores, judged = evaluate(evaluate={"clients": clients, "held_out": held_out})
+    ranks = pd.Series(RANKS)[~draw_held_out_clients(held_out, 40, 0)]
+    tenths = pd.qcut(ranks, 10, labels=False) + 1
+    means = pd.Series(scores.values["client"], scores.clients).reindex(ranks.index).groupby(tenths).mean()
+    assert [metrics.get(f"client_mse_p{k}", np.nan) for k in means.index] == pytest.approx([*means], nan_ok=True)
+    assert judged["missing_tenths"] == {
+        str(k): NOT_SAMPLED if ranks[tenths == k].max() >= 20 else NO_TEST_EXAMPLE for k in means.index[means.isna()]
+    }
+    _, _, drawn = CLIENT_SCORE_PLOTS[1].compute(ClientScores.from_named_arrays(scores.to_named_arrays()), "client")
+    assert drawn == pytest.approx([*means.dropna()])
+
+
+def test_a_tenth_whose_metric_is_undefined_says_so():
+    for name in ("train.csv", "test.csv"):
+        rows = pd.read_csv(name)
+        rows.assign(y=(rows.index >= 20) & (RANKS[rows.user] >= 24)).to_csv(name, index=False)
+    metrics, _, judged = evaluate(task={"metrics": ["auroc"]})
+    assert "undefined" in describe_tenth("client_auroc_p6", judged, metrics, 40)
+    assert describe_tenth("client_auroc_p7", judged, metrics, 40) is None
+
+
+def test_a_stored_run_keeps_its_tenths_and_gets_a_note():
+    with loading_saved_scenario(first_format=8):
+        metrics, scores, judged = evaluate()
+    assert metrics["client_mse_p1"] == scores.values["client"][RANKS[scores.clients] < 22].mean()
+    assert "0.10" in describe_tenth("client_mse_p1", judged, metrics, 40)
