@@ -39,7 +39,7 @@ HIDDEN_OPTIONS = {
     **dict.fromkeys(("BufferedServer", "RoundServer"), ("average_rounds",)),
     "Schedule": ("known_probabilities",),
     "Shakespeare": ("path",),
-    "TableOptions": ("missing_values", "recording", "repeated_times", "short_clients"),
+    "TableOptions": ("missing_values", "recording", "repeated_times", "short_clients", "test_after", "test_rows"),
     "Trace": (
         "assign",
         "between",

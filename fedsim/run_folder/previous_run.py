@@ -13,6 +13,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.behaviors import is_earlier_format
 from fedsim.core.config.input_files import HashedInputFile, rehash_input_files
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
@@ -219,5 +220,6 @@ def describe_scenario_differences(before: Mapping[str, Any], after: Mapping[str,
         full_key = f"{path}.{key}" if path else key
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield from describe_scenario_differences(left, right, full_key)
-        elif left != right and repr(left) != repr(right):  # Comparing `repr` makes NaN equal to NaN.
+        # Comparing `repr` makes NaN equal to NaN.
+        elif not is_same_setting(key, left, right) and repr(left) != repr(right):
             yield f"{full_key}: was {left!r}, now {right!r}"

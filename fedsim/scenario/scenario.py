@@ -316,9 +316,10 @@ class Scenario:
         loaded: ClientData
         validation = self.validation
         if isinstance(self.data, Table):
-            from fedsim.data.reading.table_loading import load_table, splits_by_time
+            from fedsim.data.reading.table_loading import load_table
+            from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
 
-            if validation is not None and splits_by_time(self.data):
+            if validation is not None and (splits_by_time(self.data) or has_pooled_split(self.data)):
                 loaded = load_table(self.data, self.seed, self.folder, self.loss_target_kind, validation)
                 validation = None
             else:

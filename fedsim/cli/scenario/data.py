@@ -157,6 +157,10 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
         _print_domains(dataset)
     shape = " x ".join(map(str, dataset.input_shape))
     typer.echo(f"\ntest split  {len(dataset.test) if dataset.test else 0:,} examples")
+    if isinstance(dataset, Partitioned) and dataset.test is not None and dataset.test_index is not None:
+        unowned = len(dataset.test) - len(dataset.test_index[0])
+        if unowned > 0:
+            typer.echo(f"            {unowned:,} of them from users who have no training example and are no clients")
     targets = TargetSpec.from_data(dataset)
     kind = f"{targets.num_classes} classes" if targets.num_classes else "numbers"
     is_text = isinstance(dataset, UntokenizedTextData)

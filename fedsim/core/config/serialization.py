@@ -16,6 +16,18 @@ ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
 At its default, such a key is left out of the scenario hash and of the folder names of a study. Stored runs therefore
 keep their identity. The default must give the behavior that the class had without the key.
 """
+FORMER_DEFAULTS: Mapping[str, tuple[str, str]] = {"repeated_times": ("auto", "error")}
+"""For such a key, its default and the one that earlier releases stored. Both give the same result wherever both run,
+so they have one identity."""
+
+
+def is_same_setting(key: str, one: Any, other: Any) -> bool:
+    """Return whether two plain values of a key are equal, or are its default and its former default.
+
+    >>> is_same_setting("repeated_times", "error", "auto"), is_same_setting("missing", "error", "auto")
+    (True, False)
+    """
+    return bool(one == other) or FORMER_DEFAULTS.get(key) in ((one, other), (other, one))
 
 
 class NamedSections(OrderedDict[str, Any]):
@@ -116,7 +128,7 @@ def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ())
         fields_by_name = {f.name: f for f in fields(value)}
         values = get_config_options(value, preset=True)
         return stored.keys() <= values.keys() and all(
-            matches_stored_config(inner, stored[name])
+            (matches_stored_config(inner, stored[name]) or FORMER_DEFAULTS.get(name) == (inner, stored[name]))
             if name in stored
             else inner == _get_field_default(fields_by_name[name])
             for name, inner in values.items()
@@ -137,4 +149,4 @@ def _get_field_default(field: Field[Any]) -> Any:
 
 
 def _is_added_option_at_default(field: Field[Any], value: Any) -> bool:
-    return bool(field.metadata.get("later") and value == _get_field_default(field))
+    return bool(field.metadata.get("later") and is_same_setting(field.name, value, _get_field_default(field)))

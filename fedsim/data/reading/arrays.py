@@ -56,6 +56,7 @@ def partition_arrays(
     recordings: Ints | None = None,
     is_series: bool = False,
     columns: tuple[str, ...] = (),
+    chosen_rows: tuple[Ints, Ints] | None = None,
 ) -> Partitioned:
     """Check the arrays, hold out a test set, and partition the other examples among the clients.
 
@@ -75,6 +76,7 @@ def partition_arrays(
     recordings : the recording of each example in a split by time, unless that is its client or its domain.
     is_series : whether examples with two axes keep their shape.
     columns : the names of the features, if they have any.
+    chosen_rows : the training and the test examples, instead of `test_fraction`. Only IDs that train are clients.
 
     Raises
     ------
@@ -122,6 +124,10 @@ def partition_arrays(
     by_time = None if time_gap is None else TimeSplit(time_gap, recordings)
     if isinstance(partition, Natural):
         ids = _read_client_ids(source, arrays, partition.column)
+        if chosen_rows is not None:
+            train, test_rows = chosen_rows
+            test_ids = ids[test_rows]
+            ids = ids[train]
         owners = partition.encode_client_ids(ids)
         count = int(owners.max()) + 1
         if clients not in (None, count):
@@ -129,7 +135,10 @@ def partition_arrays(
                 f"data.clients: {clients} given, but {column} in {source} has {count} distinct values; remove `clients`"
             )
         clients = count
-        if test is None and by_time is not None:
+        if chosen_rows is not None:
+            test = x[test_rows], y[test_rows]
+            test_owners = find_clients_by_id(test_ids, np.unique(ids))
+        elif test is None and by_time is not None:
             is_train, is_test = by_time.hold_out(train, owners, test_fraction, "data.test_fraction")
             test = x[is_test], y[is_test]
             test_owners = owners[is_test]
@@ -163,7 +172,7 @@ def partition_arrays(
             by_time = replace(by_time, recordings=np.zeros(len(y), np.int64) if domains is None else domains.rows)
         if test is None:
             groups = strata if domains is None else domains.rows * (strata.max() + 1) + strata
-            train, test_rows = _split_pool(train, groups, by_time, test_fraction, split_seed)
+            train, test_rows = chosen_rows or _split_pool(train, groups, by_time, test_fraction, split_seed)
             domains = domains and replace(domains, test=domains.rows[test_rows])
             if by_time is not None:
                 test = x[test_rows], y[test_rows]

@@ -11,6 +11,7 @@ from fedsim.compat.name_clashes import read_option
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.iid import Iid
@@ -22,7 +23,7 @@ from fedsim.data.reading.table_columns import (
     has_mostly_distinct_values,
 )
 from fedsim.data.reading.table_folder import TABLE_SUFFIX
-from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_rows, split_table, splits_by_time
+from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_table
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import (
     carries_readings,
@@ -32,7 +33,10 @@ from fedsim.data.reading.table_parsing import (
     list_named_features,
     list_time_columns,
     parse_table,
+    splits_by_time,
 )
+from fedsim.data.reading.table_pooled_split import mark_rows_from
+from fedsim.data.reading.table_split_checks import find_test_set_problems, find_test_set_warnings
 from fedsim.data.reading.targets import find_target_warnings
 from fedsim.data.time_split import find_split_problems
 from fedsim.tabular.decoding import is_text_encoding
@@ -47,6 +51,7 @@ def find_option_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
     """Yield the options that contradict each other."""
     yield from _find_text_problems(config)
     yield from _find_time_problems(config)
+    yield from find_test_set_problems(config)
     # Any other path may be a folder, which shows when it is read.
     if config.clients is None and config.client is None and TABLE_SUFFIX.search(str(config.path)):
         yield "clients", _NEEDS_CLIENTS
@@ -90,7 +95,8 @@ def _find_time_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
     }
     for needed, keys in dependents.items():
         for key in keys:
-            if getattr(config, needed) is None and read_option(config, key) != getattr(type(config), key):
+            is_default = is_same_setting(key, read_option(config, key), getattr(type(config), key))
+            if getattr(config, needed) is None and not is_default:
                 yield key, f"applies only together with `{needed}`; set that, or remove this key"
     if config.window is not None and config.split_by == "random":
         yield "split_by", "windows are cut after a split by time; remove this key"
@@ -130,7 +136,9 @@ def find_file_problems(config: TableOptions, folder: str) -> Iterator[tuple[str,
     """Read the files, and yield why they cannot be used."""
     try:
         if not is_loading_saved_scenario():
-            parse_table(config, folder)
+            table = parse_table(config, folder)
+            if config.test_after is not None and table.times is not None:
+                mark_rows_from(config.test_after, table)
             if config.clients is None and find_client_column(config, folder) is None:
                 yield "clients", _NEEDS_CLIENTS
     except ColumnError as error:
@@ -166,8 +174,9 @@ def find_table_warnings(
         if config.prompt == "instruction" and "input" in table.dropped_columns:
             yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
         label = table.label
+        table, split = split_table(config, table, seed, folder, answers, None)
+        yield from find_test_set_warnings(config, table, split)
         if config.window is not None:
-            table, split = split_table(config, table, seed, folder, answers, None)
             yield from _find_window_warnings(config, table, split)
         if len(list_labels(config)) != 1:
             return
@@ -179,15 +188,13 @@ def find_table_warnings(
                 text = f"the {count:,} whole numbers in the column {label.name!r} are treated as classes"
                 yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
         if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
-            yield from (
-                ("label", text) for text in find_target_warnings(split_rows(config, table, seed, folder, answers))
-            )
+            yield from (("label", text) for text in find_target_warnings(split))
 
 
 def _find_window_warnings(config: TableOptions, table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
     if config.short_clients == "drop" and table.client is not None:
-        kept = set(split.names_of_clients or ())
-        if short := [repr(name) for name in table.client.texts or () if name not in kept]:
+        kept = set(np.unique(table.client.values).tolist())
+        if short := [repr(name) for index, name in enumerate(table.client.texts or ()) if index not in kept]:
             problem = f"left out {len(short):,} of {len(short) + len(kept):,} clients for lack of a training window"
             yield "short_clients", f"{problem}: {join_names_for_message(short)}"
     if (cutter := create_cutter(config, table)) is not None:

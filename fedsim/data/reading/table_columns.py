@@ -116,6 +116,7 @@ class ParsedTable:
     has_final_semicolons : whether the lines of a file end in a number and a semicolon.
     recordings : if the rows have been sorted by time, the rising number of the recording of each.
     time_format, time_steps : how the times were read, and `RowOrder.steps`.
+    times : each row's time, if a column gives it.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -133,6 +134,7 @@ class ParsedTable:
     recordings: Ints | None = None
     time_format: str | None = None
     time_steps: tuple[float, ...] = ()
+    times: Vector | None = None
 
     @property
     def labels(self) -> tuple[LabelColumn, ...]:
@@ -157,6 +159,7 @@ class ParsedTable:
             num_main_rows=len(main),
             test_clients=_take(self.test_clients, rows[len(main) :] - self.num_main_rows),
             ticks=_take(self.ticks, rows),
+            times=_take(self.times, rows),
             recordings=_take(self.recordings, rows),
         )
 
@@ -216,6 +219,7 @@ class TableParser:
     _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
     _average: Callable[[Vector], Vector] | None = None
     _time_format: str | None = None
+    _times: Vector | None = None
 
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
@@ -262,12 +266,13 @@ class TableParser:
             kept=() if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)]),
             sorted_by=sorted_by,
             time_format=self._time_format,
+            times=self._times,
             has_final_semicolons=any(file.has_final_semicolons for file in self.files),
         )
         rows = np.flatnonzero(keep)
         if order is not None:
             table = replace(table, ticks=order.ticks, recordings=order.recordings, time_steps=order.steps)
-            table = table.take(rows[np.argsort(order.ticks[rows])])
+            table = table.take(rows[np.argsort(order.ticks[rows], kind="stable")])
         elif not keep.all():
             table = table.take(rows)
         if not self.is_forecast:
@@ -310,6 +315,7 @@ class TableParser:
         times = reading.values
         doubt = reading.warning
         self._time_format = reading.format or None
+        self._times = times
         order = order_rows(times, recordings, options)
         self._check_repeats(order, options, columns, doubt)
         if doubt is not None:
@@ -363,7 +369,8 @@ class TableParser:
         if doubt is not None:
             advice += f"; it may also be misread: {doubt}"
         if options.repeated == "error":
-            raise ColumnError("time", f"{problem}; set `data.repeated_times` to first, last or mean; {advice}")
+            remedy = "set `data.repeated_times` to first, last or mean, or without `window` to auto, which keeps all"
+            raise ColumnError("time", f"{problem}; {remedy}; {advice}")
         # Clocks that are set back repeat far fewer.
         if len(repeats) > len(order.ticks) / 3:
             self._warnings.append(("repeated_times", f"{problem}; {advice}"))

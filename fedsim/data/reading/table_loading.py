@@ -35,13 +35,15 @@ from fedsim.data.reading.table_order import number_combinations
 from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
+    has_pooled_split,
     is_forecast,
-    is_series,
     list_labels,
     list_named_features,
     parse_table,
+    splits_by_time,
     uncache_if_large,
 )
+from fedsim.data.reading.table_pooled_split import check_client_count, choose_test_rows, hold_out_validation_rows
 from fedsim.data.reading.table_scaling import (
     Array,
     apply_scale,
@@ -154,11 +156,6 @@ def create_cutter(config: TableOptions, table: ParsedTable) -> WindowCutter | No
     return WindowCutter(config.window, config.stride, config.horizon, table.ticks, table.has_target)
 
 
-def splits_by_time(config: TableOptions) -> bool:
-    """Return whether the table's held-out rows are the latest ones."""
-    return config.split_by == "time" or (config.split_by is None and is_series(config))
-
-
 def split_table(
     config: TableOptions, table: ParsedTable, seed: int, folder: str, answers: str | None, validation: float | None
 ) -> tuple[ParsedTable, Partitioned]:
@@ -166,7 +163,11 @@ def split_table(
     split = split_rows(config, table, seed, folder, answers)
     if validation is not None:
         # Feature noise must not reach the row numbers.
-        held_out = replace_test_set_with_validation_set(replace(split, shift=None), validation, seed)
+        unshifted = replace(split, shift=None)
+        if has_pooled_split(config):
+            held_out = hold_out_validation_rows(config, table, unshifted, validation, seed)
+        else:
+            held_out = replace_test_set_with_validation_set(unshifted, validation, seed)
         split = replace(held_out, shift=split.shift)
     cutter = create_cutter(config, table)
     if cutter is None or config.short_clients != "drop" or not (is_short := cutter.mark_short_clients(split)).any():
@@ -184,7 +185,7 @@ def split_table(
     ids[: table.num_main_rows] = table.client.values
     if table.test_clients is not None:
         ids[table.num_main_rows :] = table.test_clients
-    kept = np.flatnonzero(~np.isin(ids, np.unique(table.client.values)[is_short]))
+    kept = np.flatnonzero(~np.isin(ids, np.unique(ids[split.order])[is_short]))
     return split_table(config, table.take(kept), seed, folder, answers, validation)
 
 
@@ -236,13 +237,33 @@ def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str,
         advice = "use iid or quantity, or name a `client` column"
         raise ScenarioError(f"data.partition.kind: {config.partition.kind} needs a `label` column; {advice}")
     recordings = _number_recordings(config, table)[:main] if config.recording else None
+    chosen_rows = choose_test_rows(config, table, seed) if has_pooled_split(config) else None
+    if chosen_rows is not None and (client is not None or stretches is not None):
+        check_client_count(config, len(np.unique(arrays[CLIENT_ID_ARRAY][chosen_rows[0]])))
+    elif client is not None and config.test_path is None:
+        _require_a_tested_client(arrays[CLIENT_ID_ARRAY], config.test_fraction)
     split = _partition_rows(
-        config, arrays, seed, folder, is_regression=is_regression, class_names=texts, divisor=1.0, recordings=recordings
+        config,
+        arrays,
+        seed,
+        folder,
+        is_regression=is_regression,
+        class_names=texts,
+        divisor=1.0,
+        recordings=recordings,
+        chosen_rows=chosen_rows,
     )
     if client is None or table.client is None or table.client.texts is None:
         return split
-    client_names = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
+    client_names = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values[split.order]))
     return replace(split, names_of_clients=client_names)
+
+
+def _require_a_tested_client(ids: Array, fraction: float) -> None:
+    most = np.bincount(ids.astype(np.int64)).max()
+    if most * fraction + 1e-9 < 1:
+        problem = f"{fraction:g} of each client's rows (at most {most}) rounds down to an empty test set"
+        raise ColumnError("test_fraction", f"{problem}; raise it, or set `test_rows: pooled` or `test_after: TIME`")
 
 
 def _choose_labels(label: LabelColumn, answers: str | None, *, is_regression: bool) -> Array:

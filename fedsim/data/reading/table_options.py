@@ -18,7 +18,7 @@ from fedsim.tabular.numbers import DecimalMark
 
 LabelValue = str | int | float | bool
 MissingValuePolicy = Literal["error", "drop", "impute"]
-RepeatedTimes = Literal["error", "first", "last", "mean"]
+RepeatedTimes = Literal["auto", "error", "first", "last", "mean"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +40,14 @@ class TableOptions(DatasetConfig):
     partition: AnyPoolPartition = IID
     """How the rows are partitioned among the clients, if there is no `client` column."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The share of rows held out as the test set, stratified by class, or by client if there is a `client` column."""
+    """The share of rows held out as the test set. By default, it is stratified by class, or taken from each client and
+    rounded down if there is a `client` column."""
+    test_rows: Literal["per_client", "pooled"] | None = field(default=None, metadata=ADDED_LATER)
+    """`pooled` draws `test_fraction` and `validation` from all rows together, so that users with few rows are tested
+    too. A user without a training row is then no client. `per_client` confirms the default split."""
+    test_after: float | str | None = field(default=None, metadata=ADDED_LATER)
+    """Test on all rows from this value of `time` on, instead of `test_fraction`. Write it as in the file, or as an ISO
+    date. `validation` takes the latest rows before it. A user without a training row is no client."""
     test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
 
@@ -99,9 +106,9 @@ class TableOptions(DatasetConfig):
     time_format: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The format of `time` in the codes of `strptime`, such as "%d/%m/%Y", if it is ambiguous or unusual. Spaces
     separate several columns. `number` reads plain numbers."""
-    repeated_times: RepeatedTimes = field(default="error", metadata=ADDED_LATER)
+    repeated_times: RepeatedTimes = field(default="auto", metadata=ADDED_LATER)
     """What to do with the rows of a recording that have the same time: stop with an error, keep the first or the last
-    in the file, or average their numbers."""
+    in the file, or average their numbers. `auto` keeps all rows, but is an error with `window`."""
     recording: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column that tells a client's recordings apart, such as its machines. Each is split by time, and no window
     spans two. It is no feature by default."""
@@ -109,7 +116,8 @@ class TableOptions(DatasetConfig):
     """What to do with clients that have no training window: stop with an error, or leave them out and name them."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows. It is the
-    default with `time`, `recording` or `window`. Otherwise they are drawn at random, and `random` confirms that."""
+    default with `time`, `recording` or `window`. Otherwise they are drawn at random, and `random` confirms that.
+    Under `test_rows: pooled`, `time` takes the latest of all rows, and is the default only with `window`."""
     gap: Annotated[int, Ge(0)] = field(default=0, metadata=ADDED_LATER)
     """In a split by time, the number of rows that are left out before each held-out part."""
     window: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)

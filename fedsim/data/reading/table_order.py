@@ -16,7 +16,10 @@ BREAK_FACTOR = 1.5
 
 @dataclass(frozen=True)
 class TimeOptions:
-    """The keys that order the rows. Without `columns` of times, the rows are in order and evenly spaced."""
+    """The keys that order the rows. Without `columns` of times, the rows are in order and evenly spaced.
+
+    `repeated="auto"` keeps all rows of one time.
+    """
 
     columns: tuple[str, ...] = ()
     format: str | None = None
@@ -34,7 +37,7 @@ class RowOrder:
     recordings : the number of each row's recording. No two clients or files share one.
     ticks : they sort by recording and time, and rise by 1 except at a break or a new recording. Rows that repeat a
         time share a tick.
-    is_kept : marks one row for each tick.
+    is_kept : marks one row for each tick, or all rows if repeats are kept.
     steps : the shortest and the longest of the recordings' median steps, if there are times.
     """
 
@@ -72,8 +75,9 @@ def order_rows(times: Vector | None, recordings: Ints, options: TimeOptions) -> 
         increments[first + 1 : first + len(rows)] = counts
     ticks = np.empty(len(order), np.int64)
     ticks[order] = np.cumsum(increments)
-    is_kept = np.empty(len(order), bool)
-    is_kept[order] = np.roll(increments, -1 if options.repeated == "last" else 0) > 0
+    is_kept = np.ones(len(order), bool)
+    if options.repeated != "auto":
+        is_kept[order] = np.roll(increments, -1 if options.repeated == "last" else 0) > 0
     extremes = sorted({min(medians), max(medians)}) if medians else []
     return RowOrder(recordings, ticks, is_kept, tuple(extremes))
 

@@ -10,7 +10,7 @@ from fedsim.data.partitions.iid import Iid
 from fedsim.data.reading.table_columns import ColumnError, ParsedTable, TableParser
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
-from fedsim.data.reading.table_options import TableOptions
+from fedsim.data.reading.table_options import RepeatedTimes, TableOptions
 from fedsim.data.reading.table_order import TimeOptions
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
@@ -39,7 +39,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
     dialect = TableFormatOptions(config.encoding, config.delimiter, config.sheet, columns, config.quoting, texts)
     features = list_named_features(config) or config.features
     time = TimeOptions(
-        list_time_columns(config), config.time_format, config.max_step, config.recording, config.repeated_times
+        list_time_columns(config), config.time_format, config.max_step, config.recording, choose_repeated_times(config)
     )
     options = (
         list_labels(config),
@@ -116,6 +116,23 @@ def list_time_columns(config: TableOptions) -> tuple[str, ...]:
 def is_series(config: TableOptions) -> bool:
     """Return whether a key declares that the rows follow each other in time."""
     return bool(config.time or config.window or config.recording)
+
+
+def has_pooled_split(config: TableOptions) -> bool:
+    """Return whether the held-out rows are chosen among all rows, instead of client by client."""
+    return config.test_rows == "pooled" or config.test_after is not None
+
+
+def splits_by_time(config: TableOptions) -> bool:
+    """Return whether the table's held-out rows are the latest ones."""
+    if config.split_by is not None:
+        return config.split_by == "time"
+    return config.window is not None if config.test_rows == "pooled" else is_series(config)
+
+
+def choose_repeated_times(config: TableOptions) -> RepeatedTimes:
+    """Return `repeated_times`. Windows cannot keep all rows, because each of their steps is one time."""
+    return "error" if config.repeated_times == "auto" and config.window is not None else config.repeated_times
 
 
 def carries_readings(config: TableOptions) -> bool:

@@ -47,6 +47,11 @@ def replace_test_set_with_validation_set(data: ClientData, fraction: float, seed
         is_train, is_validation = _choose_examples(loaded, owners, fraction, seed)
     else:
         is_train, is_validation = loaded.time_split.hold_out(loaded.order, owners, fraction, "validation")
+    return use_validation_examples(loaded, is_train, is_validation)
+
+
+def use_validation_examples(loaded: Partitioned, is_train: Mask, is_validation: Mask) -> Partitioned:
+    """Make some training examples the test set and their clients' own test sets. The masks follow `loaded.order`."""
     rows = loaded.order[is_validation]
     split = split_client_test_sets(loaded, is_train, is_validation)
     test = split.select_examples(rows)

@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from fedsim.core import ScenarioError
 from fedsim.core.behaviors import Behaviors
+from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.selector import Selector, get_adaptive_selector
 from fedsim.scenario import STUDY_SECTIONS, Scenario, to_mapping
@@ -95,7 +96,7 @@ def _compare(before: Any, after: Any, key: str) -> Iterator[Change]:
         for name in {**before, **after}:
             yield from _compare(before.get(name), after.get(name), f"{key}.{name}" if key else name)
     # Comparing `repr` makes NaN equal to NaN.
-    elif before != after and repr(before) != repr(after):
+    elif not is_same_setting(key.rpartition(".")[2], before, after) and repr(before) != repr(after):
         yield Change(key, before, after)
 
 

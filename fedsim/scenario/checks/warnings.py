@@ -14,6 +14,7 @@ from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.personal.local import LocalOnly
 from fedsim.scenario.checks.consistency import predict_environment
+from fedsim.scenario.checks.event_tables import find_traces_of_data
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.idle_settings import (
     find_draws_of_absent_groups,
@@ -291,6 +292,7 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
 
         in_table = find_order_warnings(scenario.data, scenario.folder, has_validation=validates)
         notices += [(("data", key), text) for key, text in in_table]
+        notices += find_traces_of_data(scenario, scenario.data)
     if scenario.model.name == "huggingface" and _dataset_uses_character_tokens(scenario.data):
         text = "the model gets one id per character, not the ids of its own tokenizer"
         notices.append((("data", "dataset"), f"{text}; for a pretrained model, use `dataset: table` with `text`"))

@@ -18,7 +18,7 @@ from fedsim.data.npz import Npz
 from fedsim.data.plugin import CustomData, get_builtin_data_option, get_split_seed_key
 from fedsim.data.reading.leaf import list_json_files
 from fedsim.data.reading.npz_headers import read_array_headers
-from fedsim.data.reading.table_loading import splits_by_time
+from fedsim.data.reading.table_parsing import splits_by_time
 from fedsim.data.table import Table
 from fedsim.scenario import Scenario, override
 

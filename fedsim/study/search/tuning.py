@@ -105,8 +105,9 @@ class MethodSearch:
                     f"The trials end after {trial.rounds} of the {length} rounds of `{key}`, before its rate has "
                     'decayed; write `rounds: "${rounds}"` in the schedule.'
                 )
-        if getattr(trial.data, "test_fraction", None) != getattr(whole.data, "test_fraction", None):
-            yield "The trials have another `data.test_fraction`, so tuning may have met test examples."
+        for key in ("data.test_fraction", "data.test_rows", "data.test_after"):
+            if _get_by_dotted_key(trial, key) != _get_by_dotted_key(whole, key):
+                yield f"The trials have another `{key}`, so tuning may have met test examples."
 
     def _is_valid(self, point: Point) -> bool:
         try:
