@@ -70,6 +70,19 @@ def test_a_table_that_does_not_fit_is_explained(fit, caplog):
     assert "turbo" in caplog.text
 
 
+@pytest.mark.slow
+def test_a_frame_gets_the_result_of_its_file_or_a_warning(fit, caplog):
+    LOG.replace({"idle": "None", "off": "07"}).to_csv("log.csv", index=False)
+    run = fit(missing="impute", missing_values=["-999"])
+    for mode, differs in {"None": True, "NA": True, "07": True, "on": False}.items():
+        Path("new.csv").write_text(f"heat,mode\n-999,{mode}\n1.5,7\nNA,7\n")
+        expected = run.predict("new.csv")
+        assert_frame_equal(run.predict(pd.read_csv("new.csv", dtype=str, keep_default_na=False)), expected)
+        caplog.clear()
+        assert run.predict(pd.read_csv("new.csv")).equals(expected) or differs
+        assert ("'mode'" in caplog.text) == differs
+
+
 def test_a_short_log_is_read_as_the_run_read_its_own(fit, caplog):
     run = fit(**FORECAST)
     short = pd.DataFrame({"when": ["01/02/2025 22:00", "01/02/2025 23:00", "02/02/2025 00:00"], "load": [1, 2, 3]})

@@ -15,7 +15,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.wording import join_names_for_message
+from fedsim.core.wording import count_noun, join_names_for_message
 from fedsim.data.reading.table_codes import blank_codes
 from fedsim.data.reading.table_columns import FeatureColumn, Ints, find_column
 from fedsim.data.reading.table_encoding import ColumnEncoding
@@ -28,7 +28,7 @@ from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.header import strip_and_normalize_unicode
-from fedsim.tabular.numbers import Vector, normalize_number_text
+from fedsim.tabular.numbers import MISSING_VALUE_TEXTS, Vector, normalize_number_text
 
 log = logging.getLogger(__name__)
 
@@ -100,6 +100,44 @@ def match_names(column: TableColumn, known: Sequence[str]) -> tuple[tuple[str, .
 
 def _spell_plainly(text: str) -> str:
     return _WHOLE_NUMBER.sub(r"\1\2", text)
+
+
+def warn_about_lost_texts(column: TableColumn, known: Sequence[str], *, fills_gaps: bool) -> None:
+    """Warn if pandas may have turned some of a file's categories into gaps, or several into one number."""
+    gaps = np.count_nonzero(~column.is_text & np.isnan(column.values))
+    lost = [repr(name) for name in known if name.lower() in MISSING_VALUE_TEXTS]
+    if gaps and (lost or fills_gaps):
+        log.warning(
+            "warning: the column %r has %s, which pandas also makes of categories such as %s; if the frame comes from "
+            "a file, pass the file, or read it with `keep_default_na=False`",
+            column.name,
+            count_noun(int(gaps), "gap"),
+            join_names_for_message(lost) or "'None' or 'NA'",
+        )
+    present = set(np.unique(column.values).tolist())
+    spellings: dict[float, list[str]] = {}
+    for name in known:
+        if (number := _read_as_pandas(name)) is not None and number in present:
+            spellings.setdefault(number, []).append(repr(name))
+    if merged := [" and ".join(names) for names in spellings.values() if len(names) > 1]:
+        log.warning(
+            "warning: the column %r holds no text, so it cannot tell apart %s; pass the file, or read it with "
+            "`dtype=str`",
+            column.name,
+            join_names_for_message(merged),
+        )
+
+
+def add_numeric_codes(codes: Sequence[float | str]) -> tuple[float | str, ...]:
+    """Return `missing_values` with the numbers that pandas makes of its texts, such as "-999" or "INF"."""
+    numbers = (_read_as_pandas(code) for code in codes if isinstance(code, str))
+    return (*codes, *(number for number in numbers if number is not None))
+
+
+def _read_as_pandas(text: str) -> float | None:
+    with suppress(ValueError):
+        return float(text)
+    return None
 
 
 def read_feature(file: TableFile, encoding: ColumnEncoding, options: TableOptions) -> FeatureColumn:

@@ -12,7 +12,14 @@ import pandas as pd
 
 from fedsim.core import ScenarioError
 from fedsim.core.wording import join_names_for_message
-from fedsim.data.new_data.columns import match_names, open_new_table, read_column, read_feature
+from fedsim.data.new_data.columns import (
+    add_numeric_codes,
+    match_names,
+    open_new_table,
+    read_column,
+    read_feature,
+    warn_about_lost_texts,
+)
 from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
 from fedsim.data.reading.table_encoding import ColumnEncoding, apply_encodings
 from fedsim.data.reading.table_file import TableColumn
@@ -26,7 +33,7 @@ from fedsim.data.reading.table_order import (
     number_combinations,
     order_rows,
 )
-from fedsim.data.reading.table_parsing import list_time_columns
+from fedsim.data.reading.table_parsing import choose_repeated_times, list_time_columns
 from fedsim.data.reading.table_scaling import Array, apply_scale
 from fedsim.data.reading.table_times import quote_time, read_times
 from fedsim.data.window_array import WindowArray
@@ -77,6 +84,8 @@ def encode_table(data: Any, options: TableOptions, record: Mapping[str, Any], cl
 
 class _NewTable:
     def __init__(self, data: Any, options: TableOptions, record: Mapping[str, Any], client: int | None) -> None:
+        if isinstance(data, pd.DataFrame):
+            options = replace(options, missing_values=add_numeric_codes(options.missing_values or ()))
         self.data = data
         self.options = options
         self.record = record
@@ -85,6 +94,8 @@ class _NewTable:
         self.features = [read_feature(self.file, encoding, options) for encoding in self.encodings]
         self.known = tuple(record["clients"] or map(str, range(options.clients or 0)))
         self.needs_clients = options.normalise == "client" or bool(options.window and options.client)
+        if isinstance(data, pd.DataFrame):
+            self._warn_about_lost_texts()
         self.names, self.clients = self._read_clients(client)
         self.owners = np.where(self.clients < len(self.known), self.clients, -1)
 
@@ -119,6 +130,14 @@ class _NewTable:
         x = WindowArray(self._encode(rows, recordings), window, np.dtype(np.float32), starts)
         frame = pd.DataFrame({name: values[last_rows] for name, values in keys.items()} | {"row": last_rows})
         return TableInputs(x, self.owners[last_rows], frame, np.arange(len(starts)))
+
+    def _warn_about_lost_texts(self) -> None:
+        columns = {one.column: one.categories for one in self.encodings if one.categories is not None}
+        client = self.options.client
+        if self.needs_clients and client is not None and find_matching_columns(self.file.names, client):
+            columns[client] = self.known
+        for name, known in columns.items():
+            warn_about_lost_texts(read_column(self.file, name), known, fills_gaps=self.options.missing == "impute")
 
     def _read_clients(self, client: int | None) -> tuple[tuple[str, ...], Ints]:
         file = self.file
@@ -168,7 +187,7 @@ class _NewTable:
         return times.values
 
     def _sort(self, columns: Sequence[TableColumn], recordings: Ints) -> RowOrder:
-        options = TimeOptions(max_step=self.options.max_step, repeated=self.options.repeated_times)
+        options = TimeOptions(max_step=self.options.max_step, repeated=choose_repeated_times(self.options))
         order = order_rows(self._read_times(columns, recordings) if columns else None, recordings, options)
         repeats = np.flatnonzero(~order.is_kept & ((self.clients >= 0) | (not self.needs_clients)))
         if options.repeated == "error" and len(repeats):
