@@ -40,6 +40,7 @@ from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.personalization import PersonalMethod
 from fedsim.models import Model
+from fedsim.models.traits import read_model_traits
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.task import Loss
@@ -105,7 +106,7 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
         self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else TrainingDevice(self._device)
-        self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "has_per_node_init", False) else ()))
+        self._initial = whole.create_initial_model(*((0,) if read_model_traits(self._config).has_per_node_init else ()))
         self._frozen = self._arrays.move_array(self.segments.extract_params_by_role(self._initial, "frozen"))
         self._state_layout = PersonalStateLayout(method, self.segments, self._initial, self._arrays)
         self.personal_state_size = self._state_layout.size

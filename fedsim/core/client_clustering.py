@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Literal
 import numpy.typing as npt
 
 from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strategy
+from fedsim.core.strategy_traits import read_traits
 
 
 @dataclass(frozen=True)
@@ -87,12 +88,12 @@ class ClusteredStrategy(Strategy, ABC):
                 "weights",
                 "cannot be set here, because the inner rule decides the client weights; set inner.weights instead",
             )
-        if isinstance(getattr(self.inner, "probabilities", None), tuple):
+        if isinstance(read_traits(self.inner).probabilities, tuple):
             yield (
                 "inner.probabilities",
                 "cannot be a list, because clients move between clusters; use `known` or `estimated`",
             )
-        if getattr(self.inner, "server_noise", 0.0):
+        if read_traits(self.inner).server_noise:
             text = "the noise protects the sum of updates, but not the cluster assignments; remove this key"
             yield "inner.server_noise", text
 

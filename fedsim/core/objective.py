@@ -8,6 +8,7 @@ from typing import Annotated, ClassVar
 from fedsim.core.client_hooks import ClientHooks, ClientSetup, is_plain_hook
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.tagged_unions import OneOf
+from fedsim.core.data import TargetSpec
 from fedsim.core.errors import ScenarioError
 
 
@@ -48,10 +49,12 @@ class FeatureObjective(Objective):
 
 def require_class_labels(setup: ClientSetup, subject: str) -> None:
     """Raise ScenarioError, which begins with `subject`, unless each example has one class label."""
-    target_shape: tuple[int, ...] = getattr(setup.data, "target_shape", ())
-    if setup.has_model and (setup.data.num_classes < 2 or target_shape):
+    if not setup.has_model:
+        return
+    targets = TargetSpec.from_data(setup.data)
+    if targets.num_classes < 2 or targets.shape:
         raise ScenarioError(f"{subject} needs one class label for each example; use a classification dataset")
-    if setup.has_model and getattr(setup.data, "has_masked_targets", False):
+    if targets.has_masked_targets:
         raise ScenarioError(f"{subject} needs a known label for each example; remove the ignored ones from the data")
 
 

@@ -12,6 +12,7 @@ from fedsim.core.client_names import ClientNames
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.partitions.natural import Natural
+from fedsim.data.traits import read_data_traits
 
 _GIVEN_NAMES: ContextVar[ClientNames | None] = ContextVar("given client names", default=None)
 
@@ -36,13 +37,13 @@ def predict_client_names(config: Any, count: int) -> ClientNames | None:
     """Return the names of a dataset's `count` clients without loading it, or None if only its content can tell."""
     if (given := _GIVEN_NAMES.get()) is not None:
         return given
-    partition = getattr(config, "partition", None)
+    partition = read_data_traits(config).partition
     if (fixed := find_indices(partition)) is not None:
         try:
             names = fixed.list_client_names()
         except ScenarioError:  # The partition reports it.
             return None
         return ClientNames.create(names if len(names) == count else None)
-    has_ids = isinstance(partition, Natural) or (config.dataset != "text" and getattr(config, "client", None))
+    has_ids = isinstance(partition, Natural) or (config.dataset != "text" and read_data_traits(config).client)
     is_open = config.num_clients is None
     return None if has_ids or is_open or config.dataset in ("femnist", "heart-disease") else ClientNames.create()

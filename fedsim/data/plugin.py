@@ -42,6 +42,7 @@ from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_client_data import SeededClientData
 from fedsim.data.time_split import SplitBy, find_split_problems
+from fedsim.data.traits import DataConfig, read_data_traits
 from fedsim.plugins.dataset_hash import is_array, is_dataframe, is_dataset
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
 from fedsim.plugins.extension_point import (
@@ -254,9 +255,9 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
     return normalize_data(returned, config.normalise)
 
 
-def _get_plugin_option_names(config: DatasetConfig) -> set[str]:
+def _get_plugin_option_names(config: DataConfig) -> set[str]:
     """Return the keys under `data` that are passed to the user's dataset code as arguments."""
-    return {option.name for option in getattr(config, "passed", ())}
+    return {option.name for option in read_data_traits(config).passed}
 
 
 def _describe_dataset_plugin(plugin_ref: PluginRef) -> str:
@@ -265,7 +266,7 @@ def _describe_dataset_plugin(plugin_ref: PluginRef) -> str:
     return text if plugin_ref.location == text else f"{text} ({plugin_ref.location})"
 
 
-def get_builtin_data_option(config: DatasetConfig, key: str) -> Any:
+def get_builtin_data_option(config: DataConfig, key: str) -> Any:
     """Return the value of one of fedsim's own options under `data` for a custom dataset.
 
     Return None if the user's dataset code has a parameter of that name, and so handles the option itself.
@@ -335,7 +336,7 @@ class _CustomDataWithKwargs(CustomData):
     """Takes the place of `test_split_seed`, which goes to the function."""
 
 
-def get_split_seed_key(config: DatasetConfig) -> str:
+def get_split_seed_key(config: DataConfig) -> str:
     """Return the key under `data` that seeds fedsim's split of the test set."""
     return "fedsim_test_split_seed" if isinstance(config, _CustomDataWithKwargs) else "test_split_seed"
 

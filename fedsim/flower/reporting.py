@@ -12,8 +12,10 @@ from typing import Any
 import numpy as np
 from flwr.app import MetricRecord
 
+from fedsim.core import Rule
 from fedsim.core.contracts import Parameters, PeerRule
 from fedsim.core.run_files import SPOOL_FILE
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.round.metrics import compute_squared_norm, measure_update_variance
 from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.run_description import summarize_timing
@@ -69,7 +71,7 @@ class Reporter:
         self._description: dict[str, Any] = {
             "run": self._run,
             "name": path.name,
-            "strategy": scenario.strategy.name,
+            "strategy": read_traits(scenario.strategy).name,
             "seed": scenario.seed,
             "scenario_hash": sha256(json.dumps([settings["hash"], settings["app"]]).encode()).hexdigest(),
             "versions": read_package_versions(),
@@ -175,6 +177,7 @@ class Reporter:
             return {SAMPLING_VARIANCE: {"missing": self._variance}}
         (estimates,) = read_columns(self.deployment.path, SAMPLING_VARIANCE)
         rule = self.deployment.scenario.strategy
+        assert isinstance(rule, Rule), "only a rule has a plan for the variance"
         return {SAMPLING_VARIANCE: summarize_estimates(estimates, rule, self._variance.assumption)}
 
     def close(self, params: Parameters, error: BaseException | None) -> None:

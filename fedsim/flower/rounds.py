@@ -24,6 +24,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
 from fedsim.core import Failure, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.strategy_traits import read_traits
 from fedsim.flower.deployment import ClientFiles, Deployment, Saving, lock_folder
 from fedsim.flower.exchange import Exchange, compute_ttl
 from fedsim.flower.flat_model import FlatModel
@@ -420,7 +421,7 @@ class DeployedStrategy(Strategy):
                 'twice; to train every connected client and only weight it, add participation={"kind": "full"}'
             )
         if self._roster.has_unlisted_names and self._is_first_warning("names"):
-            lists = self.population.weights, self.population.probabilities, getattr(self.rule, "probabilities", None)
+            lists = self.population.weights, self.population.probabilities, read_traits(self.rule).probabilities
             if any(isinstance(values, np.ndarray | tuple) and len(set(values)) > 1 for values in lists):
                 self._warn(
                     "the nodes' identities are not client numbers, so num_examples and probabilities may go to the "

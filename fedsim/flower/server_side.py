@@ -21,8 +21,9 @@ import numpy as np
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError
+from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError, Strategy
 from fedsim.core.client_names import ClientNames
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data.client_naming import naming_clients
 from fedsim.engine.experiment import compute_objective_weights
 from fedsim.flower.deployment import Saving
@@ -160,6 +161,7 @@ def strategy(
     settings["checks_examples"] = num_examples is not None and len(examples) == num_clients
     settings["samples_by_default"] = samples_by_default and bool(np.any(process.probabilities != 1))
     if not isinstance(rule, Gossip):
+        assert isinstance(rule, Rule)
         return ServerAppStrategy(rule, population, process.cohort, evaluation, **settings)
     # With a hash, the graph is cached and its file is not read in every round.
     world = replace(world, input_hash=scenario_hash(scenario))
@@ -171,6 +173,7 @@ def strategy(
 def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping[str, Any]) -> Scenario:
     """Check gossip's options, and return a scenario that says how the clients start."""
     rule = scenario.strategy
+    assert isinstance(rule, Gossip)
     if rule.asynchronous is not None:
         raise ScenarioError("strategy.asynchronous: a ServerApp runs synchronous rounds; remove this option")
     if rule.tracking:
@@ -186,8 +189,8 @@ def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping
     return override(scenario, [("strategy.initialisation", start)])
 
 
-def _check_rule(rule: Any) -> None:
-    name = getattr(rule, "name", type(rule).__name__)
+def _check_rule(rule: Strategy) -> None:
+    name = read_traits(rule).name or type(rule).__name__
     if not isinstance(rule, Rule):
         raise ScenarioError(
             f"strategy: {name} cannot be used in your own ServerApp; "
@@ -236,7 +239,7 @@ def _read_deployment_options(
             raise ScenarioError("metrics: only a saved deployment is recorded; add out=FOLDER")
         scenario = override(scenario, [("metrics", metrics)])
     if out and not scenario.strategy.resumable:
-        raise ScenarioError(f"out: the state of {scenario.strategy.name} cannot be saved; remove `out`")
+        raise ScenarioError(f"out: the state of {read_traits(scenario.strategy).name} cannot be saved; remove `out`")
     saving = Saving(out, scenario) if out else None
     return {
         "identities": names,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import AutoEngine, FlowerEngine, RayEngine, SerialEngine, get_requested_device
 
@@ -28,7 +29,7 @@ def suits_one_node(
     device = get_requested_device(engine)
     if isinstance(engine, FlowerEngine) or device == "cpu":
         return False
-    if getattr(scenario.strategy, "has_one_client_per_node", False) or getattr(engine, "classes", ()):
+    if read_traits(scenario.strategy).has_one_client_per_node or getattr(engine, "classes", None):
         return False
     has_one_host = has_one_host or isinstance(engine, SerialEngine) or engine.hosts == 1
     if has_one_host and device == "cuda":

@@ -13,10 +13,11 @@ from fedsim.data.images.image_folder import ImageFolder
 from fedsim.data.npz import Npz
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
 from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
+from fedsim.data.traits import DataConfig
 from fedsim.scenario.path_variables import expand_path
 
 
-def lacks_labels_for_partition(data: object, folder: str) -> bool:
+def lacks_labels_for_partition(data: DataConfig, folder: str) -> bool:
     """Return whether the partition goes by class labels, while the files hold real numbers, sequences or masks."""
     if not isinstance(data, Npz | ImageFolder) or not getattr(data.partition, "needs_class_labels", False):
         return False

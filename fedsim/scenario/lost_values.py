@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.key_aliases import ALIASES
+from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario.changes import format_node, is_overridden, list_leaves, record_overrides
 from fedsim.scenario.checks.compare_entries import remove_scenario_sections
 from fedsim.scenario.checks.idle_settings import explain_replacement_by_groups
@@ -188,7 +189,7 @@ def _list_entries(scenario: Scenario) -> Iterator[tuple[str, MappingNode, Histor
             yield variants[position].name, own.tree, own.history
         elif (rule := next(rules, None)) is not None:
             tree = replace(origin.tree, entries={**origin.tree.entries, "strategy": MappingEntry(node.location, node)})
-            yield rule.name, tree, record_overrides(origin.history, origin.tree, tree, (), scenario.folder)
+            yield read_traits(rule).name, tree, record_overrides(origin.history, origin.tree, tree, (), scenario.folder)
 
 
 def _list_unset_variables(scenario: Scenario) -> Iterator[Problem]:

@@ -8,6 +8,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
+from fedsim.core import Strategy
 from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.metrics.catalog import MetricCatalog, build_catalog
@@ -149,7 +150,7 @@ def reject_edited_plugins(scenario: Scenario) -> None:
         raise ScenarioError("\n".join(errors))
 
 
-def format_plugin_location(strategy: object) -> str:
+def format_plugin_location(strategy: Strategy) -> str:
     """Return the name and source location of a user-defined strategy, to append to an error message.
 
     The text is " after NAME (FILE:LINE)". It is empty for a built-in strategy.

@@ -15,6 +15,7 @@ from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.config.serialization import ADDED_LATER, NamedSections
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data import plugin as data_plugin
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
@@ -34,6 +35,7 @@ from fedsim.scenario.card import Card
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.history import History
+from fedsim.scenario.section_types import DataSection, ModelSection
 from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
     DEFAULT_NODES,
@@ -133,7 +135,7 @@ class Scenario:
     rounds: Annotated[int, Ge(1), Le(10**9)]
     """The number of training rounds."""
     data: Annotated[
-        Any,
+        DataSection,
         OneOf(
             "dataset",
             data.get_catalog,
@@ -142,7 +144,9 @@ class Scenario:
         ),
     ]
     """The dataset and its partition over the clients."""
-    model: Annotated[Any, OneOf("name", models.get_catalog, model_plugin.EXTENSION_POINT, packages=("fedsim.models",))]
+    model: Annotated[
+        ModelSection, OneOf("name", models.get_catalog, model_plugin.EXTENSION_POINT, packages=("fedsim.models",))
+    ]
     """The model that the clients train."""
     client: LocalTrainingConfig = field(default_factory=LocalTrainingConfig)
     """Local training: what each participating client does in a round."""
@@ -298,8 +302,7 @@ class Scenario:
     @property
     def num_clients(self) -> int | None:
         """The number of clients, or None if it is known only after loading the data."""
-        count: int | None = 1 if self.pooled else self.data.num_clients
-        return count
+        return 1 if self.pooled else self.data.num_clients
 
     @property
     def buffered_server(self) -> BufferedServer | None:
@@ -345,7 +348,7 @@ class Scenario:
         Flower's built-in strategies are an exception, because they need one node per client. If the scenario uses one
         of them and does not state the number of clients, the default is `num_clients`.
         """
-        if getattr(self.strategy, "has_one_client_per_node", False) and self.num_clients is None:
+        if read_traits(self.strategy).has_one_client_per_node and self.num_clients is None:
             return self.engine.nodes or num_clients
         return self.engine.nodes or min(DEFAULT_NODES, num_clients)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from annotated_types import Ge, Gt, Lt, MinLen
 
@@ -16,10 +16,12 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.core.contracts import MemoryOf
 from fedsim.core.evaluation_hooks import AnyEvaluationHook
+from fedsim.scenario.section_types import StrategySection
 from fedsim.strategies import plugin as strategy_plugin
 
 AnyStrategy = Annotated[
-    Any, OneOf("name", strategies.get_catalog, strategy_plugin.EXTENSION_POINT, packages=("fedsim.strategies",))
+    StrategySection,
+    OneOf("name", strategies.get_catalog, strategy_plugin.EXTENSION_POINT, packages=("fedsim.strategies",)),
 ]
 """The type of a strategy config. Concrete strategies have a `name` field, which the abstract `Rule` lacks."""
 

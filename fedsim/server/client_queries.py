@@ -10,6 +10,7 @@ import numpy as np
 from fedsim.backends.grid import NodeGrid
 from fedsim.core.aggregation_requests import ClientDots, LinearSum, combine_node_replies, group_clients_by_node
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.strategy_traits import read_traits
 from fedsim.participation.message_account import RoundMessages
 from fedsim.participation.simulator import ParticipationSimulator, Question
 from fedsim.server.base import ServerStrategy
@@ -64,7 +65,7 @@ class RunningClients:
         return losses[asked.searchsorted(clients)]
 
     def ask_norms(self, clients: Ids) -> Vector:
-        if not isinstance(self.strategy, RuleStrategy) or not getattr(self.strategy.rule, "sampled_sums", ()):
+        if not isinstance(self.strategy, RuleStrategy) or not read_traits(self.strategy.rule).sampled_sums:
             raise ValueError("ask_norms needs a rule that divides by the clients' chances; set knows_chances = True")
         asked = self._sort_available(clients)
         terms = _MeasureTerms()
@@ -116,7 +117,7 @@ def _sum_coefficients(round: ServerRound) -> tuple[Vector, Vector]:
     clients = round.invited.clients
     fresh = np.zeros(len(clients))
     stale = np.zeros(len(clients))
-    for name in getattr(round.rule, "sampled_sums", ()):
+    for name in read_traits(round.rule).sampled_sums:
         request = round.requests[name]
         assert isinstance(request, LinearSum), "`sampled_sums` names weighted sums"
         fresh += request.fresh if request.over == "cohort" else request.fresh[clients]

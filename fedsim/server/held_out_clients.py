@@ -16,6 +16,7 @@ import numpy.typing as npt
 from fedsim.core import Cohort, Diagnostics, Population, Rule, ScenarioError
 from fedsim.core.aggregation_requests import LinearSum, SumRequest
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.strategy_traits import read_traits
 from fedsim.strategies.fedsteer import FedSteer
 
 
@@ -31,7 +32,7 @@ def renumber_options(rule: Rule, population: Population) -> Rule:
     if population.held_out is None:
         return rule
     changes: dict[str, Any] = {}
-    if isinstance(listed := getattr(rule, "probabilities", None), tuple):
+    if isinstance(listed := read_traits(rule).probabilities, tuple):
         if len(listed) != population.num_clients:
             text = f"has {len(listed)} entries for {population.num_clients} clients; give one probability per client"
             raise ScenarioError(f"strategy.probabilities: {text}")

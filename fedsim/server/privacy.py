@@ -8,6 +8,7 @@ import numpy as np
 
 from fedsim.core import ClientData, Cohort, ParticipationProcess, Population, Rule, ScenarioError
 from fedsim.core.contracts import Vector
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.table import Table
 from fedsim.privacy.central import CentralPrivacy
@@ -32,14 +33,14 @@ def build_server_noise(scenario: Scenario, population: Population) -> GaussianSu
     return GaussianSumNoise(scenario.seed, central.noise * largest * central.clip)
 
 
-def compute_max_aggregation_weight(rule: Rule, population: Population) -> float:
+def compute_max_aggregation_weight(rule: Rule | None, population: Population) -> float:
     """Return c_max."""
     return float(compute_coefficients(rule, population).max())
 
 
-def compute_coefficients(rule: Rule, population: Population) -> Vector:
+def compute_coefficients(rule: Rule | None, population: Population) -> Vector:
     """Return the c_i: each client's coefficient in FedAvg's sum, or its objective weight under any other rule."""
-    if not is_weighted_average(rule):
+    if rule is None or not is_weighted_average(rule):
         return population.weights
     everyone = Cohort(1, np.arange(population.num_clients))
     request: Any = rule.ask(rule.start(np.zeros(0, np.float32), population), everyone)["update"]
@@ -53,7 +54,7 @@ def build_noise_step(scenario: Scenario, population: Population, process: Partic
     if not isinstance(central, CentralPrivacy):
         return None
     is_average = is_weighted_average(rule)
-    divides = not is_average or getattr(rule, "normalise", "participants") == "participants"
+    divides = not is_average or read_traits(rule).divides_by_participants
     coefficients = compute_coefficients(rule, population)
     return AddNoise(central, scenario.seed, coefficients, is_average, divides, _choose_count_noise(central, process))
 

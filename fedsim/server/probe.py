@@ -43,6 +43,7 @@ from fedsim.core import Cohort, Correction, EnvironmentInfo, Layout, Population,
 from fedsim.core.aggregation_requests import DELTA, Vector, group_clients_by_node
 from fedsim.core.config.serialization import format_option_value_for_label
 from fedsim.core.contracts import Ids, Parameters, RuleState
+from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_coefficients import (
     ClientUpdateCoefficients,
     compute_client_update_coefficients,
@@ -379,6 +380,7 @@ class BiasVarianceProbe:
         simulator: ParticipationSimulator | None = None,
     ) -> None:
         assert scenario.probe is not None
+        assert isinstance(scenario.strategy, Rule)
         self.interval = scenario.probe.every
         self.num_draws = scenario.probe.draws
         self.rule: Rule = renumber_options(replace(scenario.strategy, server_optimizer=None), population)
@@ -609,7 +611,7 @@ class BiasVarianceProbe:
         reseeded = replace(noise, seed=rng.derive_rng_key(noise.seed, "probe noise", draw))
         sums = reseeded.add_noise({"update": np.zeros(self.num_parameters)}, cohort.round)
         # Only a mean over the participants depends on the cohort, and has no noise in an empty round.
-        divides = getattr(self.rule, "normalise", "participants") == "participants"
+        divides = read_traits(self.rule).divides_by_participants
         step = self.rule.step(state, cohort, sums)[1] if divides else sums["update"]
         if step is None:
             return np.zeros(sketch.width)

@@ -9,6 +9,7 @@ from typing import Any
 
 from fedsim.analysis.results.run_set import format_key_value
 from fedsim.core import ScenarioError
+from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario import Scenario, Variant, to_mapping
 from fedsim.scenario.paper_names import TAG_KEYS, find_method_parts, flatten_settings, format_method_name
 
@@ -62,7 +63,7 @@ def _name_entry(label: str, entry: Any, scenario: Scenario, tuned: Collection[st
     settings = {key[1:]: text for key, text in flatten_settings(to_mapping(scenario), "").items()}
     tags = {settings.get(f"{key}.{tag}"): key for key in parts for tag in TAG_KEYS}
     named_after = tags.get(label.partition(":")[0])
-    is_plugin = label.startswith(f"{scenario.strategy.name}:")
+    is_plugin = label.startswith(f"{read_traits(scenario.strategy).name}:")
     if not is_plugin and (named_after is None or (named_after == "strategy" and ":" not in label)):
         return label
     changed = [key for key in entry.overridden_keys if not key.startswith(tuple(f"{part}." for part in parts))]

@@ -14,8 +14,10 @@ from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Vector
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION, Graph, build_directed_graph
 from fedsim.graphs.plugin import EXTENSION_POINT as TOPOLOGIES
+from fedsim.graphs.sampled import TopologyAmongPresent
 from fedsim.plugins.extension_point import ExtensionPoint
 from fedsim.scenario import Scenario
+from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.peers.average import EXTENSION_POINT as AVERAGES
 from fedsim.strategies.peers.model_averaging import Models
 
@@ -54,6 +56,7 @@ def _draw_merges() -> Iterator[tuple[Models, Vector]]:
 
 
 def _average(scenario: Scenario, models: Models, weights: Vector) -> Vector:
+    assert is_gossip(scenario.strategy)
     average: Vector = scenario.strategy.average.compute(list(models), weights, own=0, key=(scenario.seed, 1, 0))
     return average
 
@@ -81,8 +84,9 @@ def check_average_keeps_consensus(scenario: Scenario) -> Verdict:
 
 def _draw_graph(scenario: Scenario, round: int) -> Graph:
     world = EnvironmentInfo(scenario.seed, NUM_CLIENTS)
-    graph: Graph = scenario.strategy.topology.draw_among(world, round, _COHORTS[round - 1])
-    return graph
+    assert is_gossip(scenario.strategy)
+    assert isinstance(scenario.strategy.topology, TopologyAmongPresent)
+    return scenario.strategy.topology.draw_among(world, round, _COHORTS[round - 1])
 
 
 def _draw_graphs(scenario: Scenario) -> dict[int, Graph]:

@@ -13,6 +13,7 @@ from typing import Any
 from fedsim.core import CapacityError
 from fedsim.core.reply_sums import MAX_HELD_BYTES
 from fedsim.core.state_serialization import flatten_state
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.experiment.privacy_plan import predict_privacy
 from fedsim.engine.run.host_count import MIN_HOST_BYTES, MODEL_COPIES_PER_HOST
@@ -233,7 +234,10 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
     if rule.rule is not None:
         state = flatten_state(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
         yield ResourceRequirement(
-            "server state", sum(array.nbytes for array in state.values()), "ram", f"of {scenario.strategy.name}"
+            "server state",
+            sum(array.nbytes for array in state.values()),
+            "ram",
+            f"of {read_traits(scenario.strategy).name}",
         )
     if isinstance(rule, Gossip):
         size_note = f"{population.num_clients:,} clients x {4 * size:,} bytes"

@@ -41,6 +41,7 @@ def build_selector_scenario(name: str, options: Mapping[str, Any]) -> dict[str, 
 @set_check_name("choice")
 def check_choices_are_valid(scenario: Scenario) -> Verdict:
     """Check that a selector chooses distinct, available clients, whether no client, one or all are available."""
+    assert scenario.data.num_clients is not None
     everyone = tuple(range(scenario.data.num_clients))
     offers = (everyone, (), (1,), everyone, everyone[::2], (), everyone, everyone)
     # The run itself raises an error for an invalid choice.

@@ -12,9 +12,10 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
-from fedsim.core import Problem, Rule, ScenarioError
+from fedsim.core import Problem, Rule, ScenarioError, Strategy
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.config.serialization import format_option_value_for_label, get_config_options, serialize_config_value
+from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario import (
     STUDY_SECTIONS,
     Scenario,
@@ -300,7 +301,7 @@ def load_scenario_with_strategies(
         ) from None
 
 
-def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
+def build_strategy_label(rule: Strategy, without: Container[str] = ()) -> str:
     """Return a strategy's label for tables and plots: its name, followed by the options that the user changed.
 
     An option is left out if it has its default value, if the strategy's name already implies its value, or if it is
@@ -313,7 +314,7 @@ def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
     """
     return ":".join(
         [
-            str(rule.name),
+            str(read_traits(rule).name),
             *(
                 f"{key}={format_option_value_for_label(value)}"
                 for key, value in _list_non_default_options(rule)
@@ -323,9 +324,9 @@ def build_strategy_label(rule: Any, without: Container[str] = ()) -> str:
     )
 
 
-def _list_non_default_options(rule: Any) -> Iterator[tuple[str, Any]]:
+def _list_non_default_options(rule: Strategy) -> Iterator[tuple[str, Any]]:
     """Yield the (name, value) of each strategy option that differs from its default. These appear in its label."""
-    preset = getattr(rule, "preset_values", {})
+    preset = read_traits(rule).preset_values
     for field in fields(rule):
         default = field.default_factory() if field.default_factory is not MISSING else field.default
         value = getattr(rule, field.name)
@@ -388,7 +389,7 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
     return keys
 
 
-def replace_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
+def replace_strategy(scenario: Scenario, rule: Strategy, name: str) -> Scenario:
     """Return a validated copy of the scenario with another strategy.
 
     Raises ScenarioError with every reason why the strategy does not fit the scenario.
@@ -402,7 +403,7 @@ def replace_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
         raise ScenarioError([replace(problem, file=f"--strategies {name}") for problem in error.problems]) from None
 
 
-def _list_entry_references(scenario: Scenario, rule: Any) -> dict[KeyPath, KeyPath]:
+def _list_entry_references(scenario: Scenario, rule: Strategy) -> dict[KeyPath, KeyPath]:
     """Return the references that remain when `rule` becomes the strategy, so that they follow what tuning changes."""
     entries = [("compare", str(index)) for index, entry in enumerate(scenario.compare or ()) if entry is rule]
     references = {}

@@ -10,6 +10,7 @@ from fedsim.backends.host_worker import Worker
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
+from fedsim.core import ClientData
 
 
 class ProcessGrid(WorkerPoolGrid):
@@ -23,7 +24,7 @@ class ProcessGrid(WorkerPoolGrid):
     def __init__(
         self,
         plan: HostSettings,
-        data: Any,
+        data: ClientData,
         costs: Mapping[int, float],
         hosts: int,
         fork_server: ForkServer,

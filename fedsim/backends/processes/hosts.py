@@ -24,7 +24,7 @@ from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.backends.worker_pool import LostError, format_host_name, read_parcel, suggest_memory_savings
-from fedsim.core import CapacityError, ClusterLostError, FedsimError
+from fedsim.core import CapacityError, ClientData, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.process_resources import count_oom_kills
 from fedsim.system.signals import get_stop_signals
@@ -96,7 +96,7 @@ class WorkerProcessPool:
         self,
         worker: type[Any],
         plan: HostSettings,
-        data: Any,
+        data: ClientData,
         nodes_of: Sequence[Sequence[int]],
         fork_server: ForkServer,
         notice: NoticeCallback,

@@ -19,6 +19,7 @@ from fedsim.backends.ray.heartbeats import send_heartbeats
 from fedsim.backends.ray.node_transfer import NodeTransfer
 from fedsim.backends.ray.transport import ObjectStorePacker
 from fedsim.backends.shared_memory import SharedArrayRef
+from fedsim.core import ClientData
 from fedsim.core.contracts import Ids
 from fedsim.system.process_resources import read_free_ram
 
@@ -29,7 +30,7 @@ FETCH_TIMEOUT_S = 120.0
 class HostActor(Worker):
     """A `Worker` that uses Ray's object store wherever shared memory does not reach."""
 
-    def __init__(self, plan: Any, data: Any, nodes: Sequence[int], heartbeat_key: str) -> None:
+    def __init__(self, plan: Any, data: ClientData, nodes: Sequence[int], heartbeat_key: str) -> None:
         threading.Thread(target=send_heartbeats, args=(heartbeat_key,), daemon=True).start()
         self.shares_memory = False
         self._chunks = ChunkSource()

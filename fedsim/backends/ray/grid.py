@@ -16,6 +16,7 @@ from fedsim.backends.ray.cluster import reserve_hosts
 from fedsim.backends.ray.hosts import RayActorPool
 from fedsim.backends.worker_pool import WorkerRoundJob
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
+from fedsim.core import ClientData
 from fedsim.core.contracts import Ids
 from fedsim.core.errors import CapacityError, ClusterLostError, HostLostError
 from fedsim.scenario import HostGroup
@@ -40,7 +41,7 @@ class RayGrid(WorkerPoolGrid):
     def __init__(
         self,
         plan: HostSettings,
-        data: Any,
+        data: ClientData,
         costs: Mapping[int, float],
         hosts: int,
         *,

@@ -31,7 +31,7 @@ from fedsim.backends.ray.transport import ObjectStorePacker, check_object_stores
 from fedsim.backends.shared_memory import SharedMemory, SharedMemoryReader
 from fedsim.backends.worker_pool import LostError, format_host_name, read_parcel, suggest_memory_savings
 from fedsim.clients import gpu
-from fedsim.core import CapacityError, ClusterLostError, FedsimError
+from fedsim.core import CapacityError, ClientData, ClusterLostError, FedsimError
 from fedsim.plugins.reference import attach_class_source_code
 from fedsim.system.process_resources import count_oom_kills, read_command_line
 from fedsim.system.shared_files import remove_abandoned_files
@@ -76,7 +76,7 @@ class RayActorPool:
         self,
         actor: type[HostActor],
         plan: Any,
-        data: Any,
+        data: ClientData,
         nodes_of: Sequence[Sequence[int]],
         reservations: Sequence[Reservation],
         *,

@@ -178,7 +178,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
             typer.echo(
                 f"left out    {join_names_for_message([f'{name} ({reason})' for name, reason in others.items()])}"
             )
-    if is_text and scenario.data.label is None:
+    if is_text and isinstance(scenario.data, Table) and scenario.data.label is None:
         typer.echo("targets     the next token")
     elif targets.shape or targets.is_regression:
         typer.echo(f"targets     {kind}, {' x '.join(map(str, targets.shape)) or 'one'} per example")
@@ -244,19 +244,22 @@ def _print_quadratic_dataset(scenario: Scenario, dataset: QuadraticData) -> None
 def _describe_dataset(scenario: Scenario, dataset: ClientData) -> str:
     """Describe the dataset, the clients, the partition and the seed in one line."""
     from fedsim.core.config.input_files import resolve_path
+    from fedsim.data.synthetic import Synthetic
+    from fedsim.data.table import Table
+    from fedsim.data.traits import read_data_traits
 
     config = scenario.data
     parts = [config.dataset, f"{dataset.num_clients:,} client{'s' if dataset.num_clients != 1 else ''}"]
-    partition = getattr(config, "partition", None)
-    if isinstance(column := getattr(config, "client", None), str) and partition is not None:
+    partition = read_data_traits(config).partition
+    if isinstance(column := read_data_traits(config).client, str) and partition is not None:
         parts.append(f"divided by {column}")  # The column replaces the default partition.
-    elif config.dataset == "table" and resolve_path(config.path, scenario.folder).is_dir():
+    elif isinstance(config, Table) and resolve_path(config.path, scenario.folder).is_dir():
         parts.append("one for each file")
-    elif config.dataset == "table" and config.window is not None:
+    elif isinstance(config, Table) and config.window is not None:
         parts.append("each with a stretch of rows")
     elif partition is not None:
         parts.append(_describe_partition(partition))
-    elif config.dataset == "synthetic":
+    elif isinstance(config, Synthetic):
         parts.append("iid" if config.iid else f"alpha {config.alpha:g}, beta {config.beta:g}")
     return ", ".join([*parts, f"seed {scenario.seed}"])
 

@@ -124,6 +124,7 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     from itertools import islice
 
     from fedsim.analysis.views.schedule import chart_arrivals
+    from fedsim.core.strategy_traits import read_traits
     from fedsim.engine.experiment.build_from_scenario import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
@@ -142,11 +143,13 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     rates = scenario.client.get_lr if experiment.rescales_stored_updates else None
     params, trial_population, _ = experiment.prepare_trial_round()
     cohorts = (step.cohort for step in iterate_steps())
-    effective = predict_effective_weights(scenario.strategy, trial_population, cohorts, rates, params)
+    rule = scenario.strategy.rule
+    assert rule is not None, "other strategies need synchronous rounds"
+    effective = predict_effective_weights(rule, trial_population, cohorts, rates, params)
     numbers = statistics.arrival_statistics_to_dict(counts, population.weights, effective)
     if scenario.groups and experiment.membership:
         numbers["groups"] = statistics.summarize_groups(counts, scenario.groups, experiment.membership)
-    title = f"{scenario.name}: {scenario.strategy.name}, buffered server"
+    title = f"{scenario.name}: {read_traits(scenario.strategy).name}, buffered server"
 
     heading = f"{title}, {population.num_clients:,} clients, {counts.num_steps:,} steps"
     print_table(heading, ("", ""), statistics.build_async_statistics_table(numbers), prose=1)

@@ -11,6 +11,7 @@ from fedsim.backends.host_checks import require_library
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import CHECKPOINT_FOLDER, ROUNDS_FILE
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import (
@@ -57,7 +58,7 @@ class Parent:
         run = read_previous_run(folder)
         summary = read_summary(folder)
         if not run.scenario.strategy.resumable:
-            text = f"the state of {run.scenario.strategy.name} cannot be saved, so {folder} cannot branch"
+            text = f"the state of {read_traits(run.scenario.strategy).name} cannot be saved, so {folder} cannot branch"
             raise ScenarioError(f"strategy.name: {text}; start a new run from its weights with `model.init`")
         require_library(run.library, f"{folder} cannot branch, because this machine")
         end = summary.get("rounds", 0)

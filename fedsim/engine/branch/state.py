@@ -29,6 +29,7 @@ from fedsim.participation.departures import find_last_rounds
 from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario.plugins import find_plugins
 from fedsim.server.sampling_variance import restart_counts
+from fedsim.strategies.peers import is_gossip
 
 _TRAINING_ONLY = ("grid", "run_id", "schedule_hash", "emit", "csv", "signals", "write_checkpoint", "on_phase")
 
@@ -49,7 +50,7 @@ def check_clients_can_follow(parent: Experiment, branch: Experiment, changes: Se
     if not _are_equal(_price_one_round(parent), _price_one_round(branch)):
         keys = _list_suspects(changes) or [change.key for change in changes]
         raise refuse(keys, "the privacy account assumes that a round costs each client the same in the whole run")
-    has_mail = parent.gossip_settings is not None and parent.scenario.strategy.asynchronous is not None
+    has_mail = is_gossip(parent.scenario.strategy) and parent.scenario.strategy.asynchronous is not None
     if has_mail and (find_last_rounds(branch.process) > find_last_rounds(parent.process)).any():
         raise refuse(_list_suspects(changes), "the parent has dropped the messages to clients that leave for good")
 

@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -15,9 +15,11 @@ from fedsim.core import ClientData, FedsimError, Layout, Population, Rule, Scena
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
 from fedsim.core.config.saved_scenarios import get_behaviors, get_first_format, is_loading_saved_scenario
 from fedsim.core.contracts import Parameters, Vector
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data import Partitioned
 from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.server_examples import take_server_examples
+from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
@@ -39,6 +41,7 @@ from fedsim.models.lora.factors import AdapterLayout, mask_parameters_frozen_in_
 from fedsim.models.lora.methods.base import CombiningMethod
 from fedsim.models.modules.model_output_check import ExtraOutputsError
 from fedsim.models.recurrent_network import RecurrentNetwork
+from fedsim.models.traits import read_model_traits
 from fedsim.participation.attackers import add_attackers
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices, build_process_and_clock
@@ -154,12 +157,12 @@ def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
     if scenario.model.takes_token_ids:
         targets = TargetSpec.from_data(data)
         outputs = (loss or choose_default_loss(targets)).count_output_units(targets)
-        check_vocabulary(scenario.model, data, getattr(scenario.model, "vocabulary", None) or outputs)
+        check_vocabulary(scenario.model, data, read_model_traits(scenario.model).vocabulary or outputs)
     uses_channels = (
-        scenario.model.is_convolutional or scenario.client.augment or getattr(scenario.data, "normalise", None)
+        scenario.model.is_convolutional or scenario.client.augment or read_data_traits(scenario.data).normalise
     )
     # The data of a stored run was already accepted when the run began.
-    is_layout_unset = getattr(scenario.data, "layout", "given") is None and not is_loading_saved_scenario()
+    is_layout_unset = read_data_traits(scenario.data).layout is None and not is_loading_saved_scenario()
     if uses_channels and is_layout_unset and detect_channels_last(data.input_shape):
         text = (
             f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
@@ -207,7 +210,7 @@ def _assemble_experiment(
     if scenario.evaluate.held_out is not None:
         held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
     server_examples = None
-    if count := scenario.server.examples or getattr(scenario.strategy.rule, "num_server_examples", None):
+    if count := scenario.server.examples or read_traits(scenario.strategy.rule).num_server_examples:
         key = "server.examples" if scenario.server.examples else "strategy.root_examples"
         data, server_examples = take_server_examples(data, count, scenario.seed, held_out, key)
     info = build_environment_info(scenario, data, inputs)
@@ -223,7 +226,7 @@ def _assemble_experiment(
     attackers = choose_attackers(scenario, data, info)
     process = add_attackers(process, attackers)
     strategy = scenario.strategy
-    needs_node_per_client = getattr(strategy, "has_one_client_per_node", False)
+    needs_node_per_client = read_traits(strategy).has_one_client_per_node
     if needs_node_per_client and (nodes := scenario.count_nodes(data.num_clients)) != data.num_clients:
         text = f"a built-in Flower strategy needs one client per node; write nodes: {data.num_clients}, got {nodes}"
         raise ScenarioError(f"engine.nodes: {text}")
@@ -295,7 +298,7 @@ def _assemble_experiment(
     if experiment.uplink_compression_settings is not None:
         # Peers send the difference to their public copies.
         changes = is_gossip(strategy) or uplink_compression.do_clients_upload_state_changes(
-            strategy.rule, *experiment.prepare_trial_round()
+            cast("Rule", strategy.rule), *experiment.prepare_trial_round()
         )
         uplink_compression.check_codec(
             experiment.uplink_compression_settings.codec,
@@ -309,7 +312,8 @@ def _assemble_experiment(
     _ = experiment.client_evaluation  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
         params, trial_population, _ = experiment.prepare_trial_round()
-        _check_probe_supports_rule(strategy, params, trial_population, size, strategy.name)
+        assert isinstance(strategy, Rule), "the probe declares that it needs a single rule"
+        _check_probe_supports_rule(strategy, params, trial_population, size, read_traits(strategy).name)
     return experiment
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from fedsim.core import ClientData, EnvironmentInfo, ParticipationProcess, Population, ScenarioError
 from fedsim.core.attackers import Attackers
+from fedsim.core.strategy_traits import read_traits
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.features import has_ready_pace
@@ -31,8 +32,8 @@ def check_robust_rule(scenario: Scenario, population: Population, process: Parti
     if not isinstance(rule, RobustRule):
         return
     section = "strategy" if rule is scenario.strategy else "strategy.inner"
-    if hasattr(rule, "find_problems_in"):
-        _raise_problems(section, rule.find_problems_in(EnvironmentInfo(scenario.seed, population.num_clients)))
+    if check := read_traits(rule).find_problems_in:
+        _raise_problems(section, check(EnvironmentInfo(scenario.seed, population.num_clients)))
     added = 0 if population.attackers is None else len(population.attackers.always_present)
     sizes = list_row_counts(rule, participation, scenario.server, len(population.training_clients), added)
     problem = explain_too_few_rows(rule, sizes)

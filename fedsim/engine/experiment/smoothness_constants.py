@@ -16,11 +16,12 @@ from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned, QuadraticData
+from fedsim.models.config import Model
 
 LINEAR_MODEL_NAMES = ("linear", "linear-regression")
 
 
-def compute_smoothness_constants(data: ClientData, model: Any) -> Vector:
+def compute_smoothness_constants(data: ClientData, model: Model) -> Vector:
     """Return the Lipschitz constant of each client's gradient (its smoothness constant), as an array (N,).
 
     Raises
@@ -48,7 +49,7 @@ def _compute_logistic_smoothness(x: Any) -> float:
 
 
 def compute_ef21w_client_scales(
-    given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
+    given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Model
 ) -> tuple[float, ...] | None:
     """Return the factor that multiplies each client's compressed update under EF21-W, a variant of error feedback.
 

@@ -35,6 +35,7 @@ from fedsim.data.reading.targets import (
 from fedsim.data.reading.token_windows import LEAF_ALPHABET
 from fedsim.data.table import Table
 from fedsim.data.text import Text
+from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.target_maps import keep_targets_in_place
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
@@ -109,7 +110,7 @@ def _move_mask_channels(scenario: Scenario, data: Partitioned) -> Partitioned:
     """Apply `layout: channels_last` to masks and maps, unless the model or the loss expects them as they are stored."""
     task = scenario.task or LearningTask()
     targets = TargetSpec.from_data(data)
-    if getattr(scenario.data, "layout", None) != "channels_last" or not targets.pixel_axes or task.class_axis == -1:
+    if read_data_traits(scenario.data).layout != "channels_last" or not targets.pixel_axes or task.class_axis == -1:
         return data
     if targets.channel_axis != -1 and targets.shape[:-1] != targets.image_size:
         return data

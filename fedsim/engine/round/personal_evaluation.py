@@ -8,6 +8,8 @@ import numpy as np
 
 from fedsim.clients.client_evaluation import select_client_test_data
 from fedsim.core import Cohort
+from fedsim.core.traits import ABSENT
+from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.client_evaluation import PersonalScores, ServerModels
 from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
@@ -84,7 +86,11 @@ class PersonalEvaluation(RoundFeature):
             return
         tests = select_client_test_data(self.experiment.data)
         if tests is None:
-            key = "data.test_per_client" if hasattr(self.experiment.scenario.data, "test_per_client") else "validation"
+            key = (
+                "validation"
+                if read_data_traits(self.experiment.scenario.data).test_per_client is ABSENT
+                else "data.test_per_client"
+            )
             self.loop.warn(
                 "scored_on_training_examples",
                 "evaluate.clients: clients are scored on their training examples, because no test example belongs to "

@@ -20,6 +20,7 @@ from fedsim.engine.round.metrics import RunTotals, compute_round_metrics
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.engine.round.server_evaluation import ServerEvaluation
 from fedsim.engine.round.traffic import record_traffic
+from fedsim.models.traits import read_model_traits
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.influence import has_unequal_steps, measure_work
 
@@ -48,7 +49,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
 
     def create_initial_progress(self) -> TrainingState:
         # If each of several models is initialized separately, this is the first model's number.
-        number = (0,) if getattr(self.experiment.scenario.model, "has_per_node_init", False) else ()
+        number = (0,) if read_model_traits(self.experiment.scenario.model).has_per_node_init else ()
         server = self.strategy.initialize_state(self.experiment.trainer.create_initial_model(*number))
         _, diagnostics = self.experiment.compute_initial_rule_metrics()
         totals = RunTotals.create_before_first_round(self.experiment.population.num_clients, diagnostics)

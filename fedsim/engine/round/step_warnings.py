@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedsim.compat.name_clashes import read_option
-from fedsim.core import Population
+from fedsim.core import Population, Rule
 from fedsim.core.contracts import WEIGHT, Ids
+from fedsim.core.strategy_traits import read_traits
+from fedsim.core.traits import ABSENT
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.server.base import RoundResult
@@ -26,12 +28,15 @@ class StepWarnings(RoundFeature):
     loop: ServerLoop
     _warned: set[str] = field(default_factory=set)
 
+    def __post_init__(self) -> None:
+        self._offers_cutoff = read_traits(self.loop.experiment.scenario.strategy.rule).cutoff is not ABSENT
+
     def after_step(self, record: RoundRecord) -> None:
         outcome = record.outcome
         experiment = self.loop.experiment
         rule = experiment.scenario.strategy.rule
         found = list[tuple[str, str]]()
-        if len(outcome.cohort) and WEIGHT in outcome.diagnostics.vectors and hasattr(rule, "cutoff"):
+        if len(outcome.cohort) and WEIGHT in outcome.diagnostics.vectors and self._offers_cutoff:
             found += _find_dominant_client(rule, outcome, experiment.population)
         if len(outcome.cohort) and isinstance(rule, RobustRule) and rule.over == "stored":
             found += _find_stall(outcome, experiment.population, self.loop.progress.totals.last_seen)
@@ -42,7 +47,7 @@ class StepWarnings(RoundFeature):
                 self.loop.warn(option, f"{section}.{option}: warning: in round {record.number}, {text}")
 
 
-def _find_dominant_client(rule: object, outcome: RoundResult, population: Population) -> Iterator[tuple[str, str]]:
+def _find_dominant_client(rule: Rule | None, outcome: RoundResult, population: Population) -> Iterator[tuple[str, str]]:
     clients = outcome.cohort.clients
     estimates = outcome.diagnostics.vectors[WEIGHT][clients]
     shares = population.weights[clients] * estimates

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.core.contracts import Parameters
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.feature import RoundFeature, RoundRecord
 from fedsim.engine.round.loop import AnyRoundLoop
@@ -160,10 +161,10 @@ class PauseReporter(RoundFeature):
             return "client.lr", f"{fact}, because {cause}; unless it has converged, check the rates and the rule"
         rule = scenario.strategy.rule or scenario.strategy
         section = "strategy" if rule is scenario.strategy else "strategy.inner"
-        if getattr(rule, "init", None) == "wait":
+        if read_traits(rule).init == "wait":
             cause = "`init: wait` holds it until every client has taken part"
             return f"{section}.init", f"{fact}, because {cause}; use `init: zero`, or make every client available"
-        return section, f"{fact}, because {rule.name} made no update although clients trained"
+        return section, f"{fact}, because {read_traits(rule).name} made no update although clients trained"
 
     def _warn(self, cause: str, key: str, text: str) -> None:
         if cause not in self._reported:

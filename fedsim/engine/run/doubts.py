@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.sampling_variance import find_design_doubt
 from fedsim.engine.round.log_time import find_time_doubt
@@ -37,7 +38,7 @@ def _find_bias_doubt(experiment: Experiment) -> str | None:
         return experiment.branch.doubt
     strategy = experiment.scenario.strategy
     if experiment.gossip_settings is not None:
-        if getattr(strategy, "tracking", False):
+        if read_traits(strategy).tracking:
             return "with `tracking`, a client's steps also follow the others' gradients"
         return doubt_gossip_shares(read_settings(experiment.scenario, "client", "devices", "groups"))
     if strategy.rule is None or not strategy.rule.linear:

@@ -9,6 +9,7 @@ from importlib import metadata
 from pathlib import Path
 
 from fedsim.clients import reproducible_numerics
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data.client_naming import get_client_names
 from fedsim.engine.experiment import Experiment
 from fedsim.metrics import RunStarted
@@ -53,7 +54,7 @@ def build_run_started_event(
     return RunStarted(
         run=run,
         name=scenario.name,
-        strategy=scenario.strategy.name,
+        strategy=read_traits(scenario.strategy).name,
         seed=scenario.seed,
         num_clients=experiment.population.num_clients,
         rounds=scenario.rounds,

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.needs import has_server
+from fedsim.data.traits import DataConfig
 from fedsim.metrics.registry import get_metric_definition
+from fedsim.models.config import Model
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.scenario.sections import EvaluationConfig
 from fedsim.task import LearningTask
@@ -46,7 +48,7 @@ def check_fine_tuning_enabled(evaluate: EvaluationConfig, personal: Any) -> Prob
 
 
 @register_check("evaluate.clients")
-def check_number_of_evaluated_clients(evaluate: EvaluationConfig, data: Any) -> ProblemIterator:
+def check_number_of_evaluated_clients(evaluate: EvaluationConfig, data: DataConfig) -> ProblemIterator:
     """Reject more evaluated clients than the dataset has."""
     if isinstance(evaluate.clients, int) and data.num_clients is not None and evaluate.clients > data.num_clients:
         yield (
@@ -79,7 +81,7 @@ def reject_held_out_clients_in_async_replay(server: Any) -> ProblemIterator:
 
 @register_check("stop.metric")
 def check_early_stopping_per_client_metric(
-    evaluate: EvaluationConfig, stop: Any, personal: Any, model: Any, client: LocalTrainingConfig, strategy: Any
+    evaluate: EvaluationConfig, stop: Any, personal: Any, model: Model, client: LocalTrainingConfig, strategy: Strategy
 ) -> ProblemIterator:
     """Reject early stopping on a per-client metric if the evaluation that computes it is not enabled."""
     metric = get_metric_definition(stop.metric)

@@ -17,7 +17,9 @@ from fedsim.core import EnvironmentInfo, LocalTrainingConfig, ScenarioError, Str
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.client_names import ClientNames
 from fedsim.core.config.input_files import iterate_input_files
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data.client_naming import predict_client_names
+from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.membership import GroupMembers
@@ -132,7 +134,7 @@ def list_client_files(sections: Iterable[Any], folder: str) -> list[Path]:
 
 
 def predict_environment(
-    data: Any, folder: str, sections: Iterable[Any], seed: int = 0, count: int | None = None
+    data: DataConfig, folder: str, sections: Iterable[Any], seed: int = 0, count: int | None = None
 ) -> EnvironmentInfo | None:
     """Return the clients against which `sections` are checked, or None if that must wait until the data are loaded."""
     count = count or data.num_clients
@@ -150,7 +152,9 @@ def predict_environment(
 
 
 @register_check("participation")
-def check_participation_fits_client_count(data: Any, participation: Participation, folder: str) -> ProblemIterator:
+def check_participation_fits_client_count(
+    data: DataConfig, participation: Participation, folder: str
+) -> ProblemIterator:
     """Check the client IDs, list lengths and cohort sizes under `participation:` against the number of clients."""
     if (world := predict_environment(data, folder, [participation])) is not None:
         yield from run_section_validation_method(
@@ -160,7 +164,7 @@ def check_participation_fits_client_count(data: Any, participation: Participatio
 
 @register_check("strategy.needs_probabilities()", for_each_strategy=True)
 def check_participation_probabilities_known(
-    data: Any, participation: Participation, devices: Devices | None, strategy: Any, folder: str
+    data: DataConfig, participation: Participation, devices: Devices | None, strategy: Strategy, folder: str
 ) -> ProblemIterator:
     """Reject a strategy that needs the clients' true participation probabilities if these are unknown."""
     if devices is not None and devices.can_drop_clients:
@@ -170,11 +174,11 @@ def check_participation_probabilities_known(
     else:
         return
     advice = "give a list with one probability per client, or `probabilities: estimated`"
-    text = f"{strategy.name} divides by each client's probability, but {reason}; {advice}"
+    text = f"{read_traits(strategy).name} divides by each client's probability, but {reason}; {advice}"
     yield ("strategy", "probabilities"), text
 
 
-def _is_participation_rate_unknown(data: Any, participation: Participation, folder: str) -> bool:
+def _is_participation_rate_unknown(data: DataConfig, participation: Participation, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
         is_told = getattr(participation, "known_probabilities", None) is not None
@@ -234,7 +238,7 @@ def check_client_options_fit_float32(client: LocalTrainingConfig) -> ProblemIter
 
 
 @register_check("strategy", for_each_strategy=True)
-def check_strategy_options_fit_float32(strategy: Any) -> ProblemIterator:
+def check_strategy_options_fit_float32(strategy: Strategy) -> ProblemIterator:
     """Reject strategy settings that would become zero or infinite in float32."""
     yield from check_float32_range(strategy, ("strategy",))
 

@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING
 
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.data.table import Table
+from fedsim.data.traits import DataConfig, read_data_traits
+from fedsim.models.config import Model
 from fedsim.models.initialization import count_client_models
+from fedsim.models.traits import read_model_traits
 from fedsim.participation import Participation
 from fedsim.scenario.checks.consistency import check_float32_range, run_section_validation_method
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+
+if TYPE_CHECKING:
+    from fedsim.models.huggingface import HuggingFace
+    from fedsim.models.point import Point
 
 IMAGE_SIZES = {"digits": 8, "cifar": 32}
 """The width and height of the images in pixels, for the datasets in which they are fixed."""
 
 
 @register_check("data.find_problems_in")
-def check_data_files(data: Any, folder: str) -> ProblemIterator:
+def check_data_files(data: DataConfig, folder: str) -> ProblemIterator:
     """Run the validation that a dataset config defines, for example that its files exist."""
     yield from run_section_validation_method("data", data, folder)
 
 
 @register_check("data.dataset=quadratic")
-def require_point_model_for_quadratic_data(data: Any, model: Any) -> ProblemIterator:
+def require_point_model_for_quadratic_data(data: DataConfig, model: Model) -> ProblemIterator:
     """Require the model `point`, a plain parameter vector, for the synthetic dataset `quadratic`."""
     if model.name != "point":
         yield ("model", "name"), f"the dataset quadratic requires the model point, got {model.name}"
@@ -41,19 +48,20 @@ def reject_batch_options_for_quadratic_data(client: LocalTrainingConfig) -> Prob
 
 
 @register_check("model.name=point")
-def require_quadratic_data_for_point_model(data: Any, model: Any) -> ProblemIterator:
+def require_quadratic_data_for_point_model(data: DataConfig, model: Model) -> ProblemIterator:
     """Reject the model `point`, a plain parameter vector, with any dataset but the synthetic `quadratic`."""
     if data.dataset != "quadratic":
         yield ("model", "name"), f"the model point requires the dataset quadratic, got {data.dataset}"
 
 
 @register_check("model.name=point")
-def check_initial_vector_matches_quadratic(data: Any, model: Any) -> ProblemIterator:
+def check_initial_vector_matches_quadratic(data: DataConfig, model: Point) -> ProblemIterator:
     """Check that the initial parameter vector has the right length for the synthetic `quadratic` dataset.
 
     In that dataset, each client minimizes a quadratic function, whose center must have the same length.
     """
-    wanted = len(data.centers[0]) if data.dataset == "quadratic" else None
+    centers = read_data_traits(data).centers
+    wanted = len(centers[0]) if data.dataset == "quadratic" and centers else None
     given = len(model.initial_parameter_vectors[0])
     if wanted not in (None, given):
         yield (
@@ -63,7 +71,7 @@ def check_initial_vector_matches_quadratic(data: Any, model: Any) -> ProblemIter
 
 
 @register_check("data.dataset=quadratic")
-def check_participation_has_class_labels(data: Any, participation: Participation) -> ProblemIterator:
+def check_participation_has_class_labels(data: DataConfig, participation: Participation) -> ProblemIterator:
     """Reject participation probabilities that depend on class labels if the dataset has no labels."""
     distributions = (
         getattr(getattr(part, "probabilities", None), "law", None)
@@ -74,7 +82,7 @@ def check_participation_has_class_labels(data: Any, participation: Participation
 
 
 @register_check("model.name=huggingface")
-def check_pretrained_model(data: Any, model: Any, folder: str) -> ProblemIterator:
+def check_pretrained_model(data: DataConfig, model: HuggingFace, folder: str) -> ProblemIterator:
     """Check the folder of a pretrained Hugging Face model, and that its head matches the columns of the dataset."""
     yield from run_section_validation_method("model", model, folder)
     if not isinstance(data, Table) or (model.head == "image_classification" and not data.text_columns):
@@ -94,7 +102,7 @@ def check_pretrained_model(data: Any, model: Any, folder: str) -> ProblemIterato
 
 
 @register_check("data.text", "data.prompt")
-def check_text_has_tokenizer(data: Any, model: Any) -> ProblemIterator:
+def check_text_has_tokenizer(data: DataConfig, model: Model) -> ProblemIterator:
     """Require a model with a tokenizer if the dataset is a table with a text column."""
     if isinstance(data, Table) and model.name != "huggingface":
         text = "has no tokenizer for the table's text; use the model huggingface, or tokenize in a custom dataset"
@@ -102,7 +110,7 @@ def check_text_has_tokenizer(data: Any, model: Any) -> ProblemIterator:
 
 
 @register_check("model.is_convolutional")
-def check_image_size(data: Any, model: Any) -> ProblemIterator:
+def check_image_size(data: DataConfig, model: Model) -> ProblemIterator:
     """Require large enough images for a convolutional model. Datasets from files are checked when they are loaded."""
     smallest = model.min_image_side
     side = IMAGE_SIZES.get(data.dataset)
@@ -114,49 +122,50 @@ def check_image_size(data: Any, model: Any) -> ProblemIterator:
 
 
 @register_check("model.is_convolutional", "data.normalise", "client.augment")
-def check_images_are_channels_first(data: Any, model: Any, client: LocalTrainingConfig, folder: str) -> ProblemIterator:
+def check_images_are_channels_first(
+    data: DataConfig, model: Model, client: LocalTrainingConfig, folder: str
+) -> ProblemIterator:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
-    if hasattr(data, "find_image_problems_in"):
-        yield from run_section_validation_method("data", data, folder, data.find_image_problems_in)
+    if check := read_data_traits(data).find_image_problems_in:
+        yield from run_section_validation_method("data", data, folder, check)
 
 
 @register_check("data.find_scale_problems_in")
-def check_feature_scale(data: Any, model: Any, folder: str) -> ProblemIterator:
+def check_feature_scale(data: DataConfig, model: Model, folder: str) -> ProblemIterator:
     """Reject unscaled features, such as pixels from 0 to 255, which give huge losses."""
-    yield from run_section_validation_method(
-        "data",
-        data,
-        folder,
-        partial(data.find_scale_problems_in, tokens=model.takes_token_ids or model.is_custom_module),
-    )
+    if check := read_data_traits(data).find_scale_problems_in:
+        tokens = model.takes_token_ids or model.is_custom_module
+        yield from run_section_validation_method("data", data, folder, partial(check, tokens=tokens))
 
 
 @register_check("data.divide_by", "data.centers", "model.init")
-def check_data_fits_float32(data: Any, model: Any) -> ProblemIterator:
+def check_data_fits_float32(data: DataConfig, model: Model) -> ProblemIterator:
     """Check that `model.init`, `data.centers` and `data.divide_by` are within the range of float32."""
-    for name in ("divide_by", "centers"):
-        yield from check_float32_range(getattr(data, name, None), ("data", name))
-    yield from check_float32_range(getattr(model, "init", None), ("model", "init"))
+    traits = read_data_traits(data)
+    yield from check_float32_range(traits.divide_by, ("data", "divide_by"))
+    yield from check_float32_range(traits.centers, ("data", "centers"))
+    yield from check_float32_range(read_model_traits(model).init, ("model", "init"))
 
 
 @register_check("data.normalise")
-def check_normalization_channels(data: Any) -> ProblemIterator:
+def check_normalization_channels(data: DataConfig) -> ProblemIterator:
     """Require one normalization mean per image channel, if the dataset's number of channels is known."""
-    channels = getattr(data, "channels", None)
-    mean = getattr(data.normalise, "mean", None)
+    traits = read_data_traits(data)
+    channels = traits.channels
+    mean = getattr(traits.normalise, "mean", None)
     if channels is not None and mean is not None and len(mean) != channels:
         yield ("data", "normalise", "mean"), f"give one number per channel: expected {channels}, got {len(mean)}"
 
 
 @register_check("client.augment")
-def check_augmentation(data: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_augmentation(data: DataConfig, client: LocalTrainingConfig) -> ProblemIterator:
     """Reject data augmentation for datasets without images. Datasets from files are checked when they are loaded."""
     if data.dataset in ("synthetic", "quadratic"):
         yield ("client", "augment"), f"needs images, and {data.dataset} has none; remove this key"
 
 
 @register_check("strategy.initialisation=independent")
-def reject_per_client_init_with_weight_file(model: Any, strategy: Any, folder: str) -> ProblemIterator:
+def reject_per_client_init_with_weight_file(model: Model, strategy: Strategy, folder: str) -> ProblemIterator:
     """Reject independently initialized client models if the file of initial weights has only one model."""
     if model.initial_weights_source is not None and not count_client_models(model.initial_weights_source, folder):
         text = "independent models cannot all start from `model.init.file`; write initialisation: common"

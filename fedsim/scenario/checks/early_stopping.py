@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import Strategy
 from fedsim.core.needs import has_server
+from fedsim.data.traits import DataConfig
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric, get_metric_definition
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
@@ -39,7 +41,7 @@ def check_early_stopping_metric(stop: Any, task: LearningTask | None) -> Problem
 
 @register_check("stop")
 def check_stopping_quantity_is_measured(
-    stop: Any, data: Any, strategy: Any, devices: Devices | None, participation: Participation
+    stop: Any, data: DataConfig, strategy: Strategy, devices: Devices | None, participation: Participation
 ) -> ProblemIterator:
     """Reject an early stopping condition on a quantity that the run never measures, such as simulated time."""
     quadratic = data.dataset == "quadratic"

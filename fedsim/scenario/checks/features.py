@@ -12,12 +12,15 @@ from functools import cached_property
 from inspect import signature
 from typing import Any
 
-from fedsim.core import Rule
+from fedsim.core import ClientHooks, Rule, Strategy
 from fedsim.core.client_hooks import overrides
 from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
 from fedsim.core.personalization import PersonalMethod
+from fedsim.core.strategy_traits import read_traits
+from fedsim.models.config import Model
 from fedsim.models.lora import find_lora
+from fedsim.models.traits import read_model_traits
 from fedsim.participation.processes.trace import Trace, is_paced_by_training
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 
@@ -61,15 +64,37 @@ class Feature:
         return tuple(signature(self.applies).parameters)
 
 
-def _get_correction(strategy: Any) -> Any:
+def _get_correction(strategy: Strategy) -> Any:
     return strategy.get_correction() if isinstance(strategy, Rule) else None
 
 
-def _has_client_models(strategy: Any) -> bool:
+def _has_client_models(strategy: Strategy) -> bool:
     return strategy.rule is not None and strategy.rule.has_client_models
 
 
-def _is_nonlinear(strategy: Any) -> bool:
+def _trains_own_models_offline(strategy: Strategy) -> bool:
+    return strategy.rule is not None and strategy.rule.has_client_models and strategy.rule.trains_offline
+
+
+def _needs_steps(strategy: Strategy) -> bool:
+    return strategy.rule is not None and strategy.rule.needs_steps
+
+
+def _has_client_code(strategy: Strategy) -> bool:
+    return isinstance(strategy, ClientHooks) and not strategy.has_no_hooks
+
+
+def _has_server_optimizer(strategy: Strategy) -> bool:
+    return strategy.rule is not None and bool(strategy.rule.server_optimizer or strategy.rule.server_weight_decay)
+
+
+def _lacks_hidden_layer(model: Model) -> bool:
+    if model.name == "mlp":
+        return not read_model_traits(model).hidden
+    return model.name in ("linear", "linear-regression")
+
+
+def _is_nonlinear(strategy: Strategy) -> bool:
     parts = () if strategy.rule is None else (strategy.rule, strategy.rule.get_correction())
     return any(part is not None and not part.linear for part in parts)
 
@@ -78,12 +103,12 @@ def _works_with_server(hook: Any) -> bool:
     return overrides(hook, "mask_parameters", "declare_uploads") or hook.needs_fisher or hook.trains_offline
 
 
-def _get_lora_method(model: Any) -> Any:
+def _get_lora_method(model: Model) -> Any:
     lora = find_lora(model)
     return None if lora is None else lora.method_implementation
 
 
-def _trains_both_factors(model: Any) -> bool:
+def _trains_both_factors(model: Model) -> bool:
     method = _get_lora_method(model)
     return method is not None and method.frozen_factor is None
 
@@ -96,12 +121,12 @@ def _has_private_parameters(personal: Any) -> bool:
     return bool(personal.private) or (uses_default and has_default)
 
 
-def _corrects_base_weights(model: Any) -> bool:
+def _corrects_base_weights(model: Model) -> bool:
     lora = find_lora(model)
     return lora is not None and lora.updates_base_weights
 
 
-def _freezes_factor_by_round(model: Any) -> bool:
+def _freezes_factor_by_round(model: Model) -> bool:
     method = _get_lora_method(model)
     return method is not None and method.get_factor_frozen_in_round(1) is not None
 
@@ -171,34 +196,34 @@ STRATEGY_FEATURES = (
     ),
     Feature(
         "a strategy's `proximal_mu`",
-        lambda strategy: getattr(strategy.rule, "proximal_mu", None),
+        lambda strategy: read_traits(strategy.rule).proximal_mu,
         STRATEGY_NAME,
         needs=("gradients",),
         name="the proximal_mu of {strategy.name}",
     ),
     Feature(
         "`proximal_mu` of Flower's FedProx",
-        lambda strategy: strategy.rule is None and getattr(strategy, "proximal_mu", None),
+        lambda strategy: strategy.rule is None and read_traits(strategy).proximal_mu,
         ("strategy", "options"),
         needs=("gradients",),
     ),
     Feature(
         "a strategy that counts steps",
-        lambda strategy: strategy.rule is not None and strategy.rule.needs_steps,
+        _needs_steps,
         APP,
         needs=("step_counts",),
         name="{strategy.rule.name}",
     ),
     Feature(
         "a strategy with client code",
-        lambda strategy: not getattr(strategy, "has_no_hooks", True),
+        _has_client_code,
         WORK,
         needs=("vectors",),
         name="{strategy.name}",
     ),
     Feature(
         "Fisher information",
-        lambda strategy: getattr(strategy, "needs_fisher", False),
+        lambda strategy: read_traits(strategy).needs_fisher,
         APP,
         needs=("client_losses", "lossless"),
         keys={"lossless": ("uplink", "codec")},
@@ -206,7 +231,7 @@ STRATEGY_FEATURES = (
     ),
     Feature(
         "clustering by loss",
-        lambda strategy: getattr(strategy, "num_initial_models", 1) > 1,
+        lambda strategy: read_traits(strategy).num_initial_models > 1,
         APP,
         needs=("client_losses",),
         name="{strategy.name}",
@@ -225,7 +250,7 @@ STRATEGY_FEATURES = (
     ),
     Feature(
         "training while unavailable",
-        lambda strategy: _has_client_models(strategy) and strategy.rule.trains_offline,
+        _trains_own_models_offline,
         lacks={"updates": "sends models that the clients trained while they were unavailable"},
         name="{strategy.name}",
     ),
@@ -237,19 +262,19 @@ STRATEGY_FEATURES = (
     ),
     Feature(
         "a server optimizer or `server_weight_decay`",
-        lambda strategy: strategy.rule and (strategy.rule.server_optimizer or strategy.rule.server_weight_decay),
+        _has_server_optimizer,
         lacks={"linear_aggregation": "changes the aggregated update"},
     ),
     Feature(
         "`server_noise`",
-        lambda strategy: getattr(strategy.rule, "server_noise", None),
+        lambda strategy: read_traits(strategy.rule).server_noise,
         ("strategy", "server_noise"),
         needs=("clipped_uploads", "uncompressed"),
         lacks={"linear_aggregation": "adds noise, without which the clients' updates would be revealed"},
     ),
     Feature(
         "privacy accounting (`dp_delta`)",
-        lambda strategy: getattr(strategy, "dp_delta", None) is not None,
+        lambda strategy: read_traits(strategy).dp_delta is not None,
         ("strategy", "dp_delta"),
         needs=("rounds",),
     ),
@@ -288,7 +313,7 @@ CLIENT_FEATURES = (
     ),
     Feature(
         "a model with one layer",
-        lambda model: model.name in ("linear", "linear-regression") or (model.name == "mlp" and not model.hidden),
+        _lacks_hidden_layer,
         lacks={"features": "has only one layer"},
         name="the model {model.name}",
         remedy="use a deeper model, such as mlp",
@@ -359,7 +384,7 @@ CLIENT_FEATURES = (
     ),
     Feature(
         "`model.buffers: local`",
-        lambda model: getattr(model, "buffers", None) == "local",
+        lambda model: read_model_traits(model).buffers == "local",
         ("model", "buffers"),
         needs=("client_state",),
         checks_compared=False,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core import Strategy
 from fedsim.metrics.registry import check_metric_name
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -12,7 +13,7 @@ from fedsim.scenario.sections import EvaluationConfig
 
 @register_check("figure")
 def check_figure_metrics(
-    figure: Any, strategy: Any, compare: Any, across: Any, evaluate: EvaluationConfig
+    figure: Any, strategy: Strategy, compare: Any, across: Any, evaluate: EvaluationConfig
 ) -> ProblemIterator:
     """Reject an unknown metric, unless a plugin may report it. Only the run shows what a plugin reports."""
     if evaluate.hooks or any(map(_has_plugin, (strategy, *(compare or ())))):
@@ -25,7 +26,7 @@ def check_figure_metrics(
                 yield ("figure", key), message
 
 
-def _has_plugin(strategy: Any) -> bool:
+def _has_plugin(strategy: Strategy) -> bool:
     rule = strategy.rule
     parts = (strategy,) if rule is None else (rule, rule.get_correction())
     return any(isinstance(part, PluginConfig) for part in parts)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import LocalTrainingConfig, Rule
+from fedsim.core import LocalTrainingConfig, Rule, Strategy
 from fedsim.core.contracts import CorrectionContext
 from fedsim.core.personalization import override_epochs_or_steps
+from fedsim.data.traits import DataConfig
 from fedsim.participation.named_groups import GroupsByName, check_named_groups
 from fedsim.scenario.checks.consistency import predict_environment
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -15,7 +16,7 @@ _LENGTH_KEYS = ("client.local_steps", "client.local_epochs")
 
 
 @register_check("groups")
-def check_groups_fit_clients(data: Any, groups: GroupsByName, pooled: bool, folder: str) -> ProblemIterator:
+def check_groups_fit_clients(data: DataConfig, groups: GroupsByName, pooled: bool, folder: str) -> ProblemIterator:
     """Check that each client is in one group."""
     if pooled:
         yield ("groups",), "`pooled` leaves a single client, so there is nothing to group; set one of them to null"
@@ -25,16 +26,15 @@ def check_groups_fit_clients(data: Any, groups: GroupsByName, pooled: bool, fold
 
 @register_check("groups", for_each_strategy=True)
 def check_group_lengths(
-    groups: GroupsByName, client: LocalTrainingConfig, strategy: Any, participation: Any, memory: Any
+    groups: GroupsByName, client: LocalTrainingConfig, strategy: Strategy, participation: Any, memory: Any
 ) -> ProblemIterator:
     """Hold a group's steps and epochs to the rules for those of `client`."""
-    correction = strategy.get_correction() if isinstance(strategy, Rule) else None
     for name, group in groups.items():
         if not any(group.length):
             continue
         own = override_epochs_or_steps(client, *group.length)
         problems = [(f"client.{key}", message) for key, message in own.find_problems()]
-        if correction is not None:
+        if isinstance(strategy, Rule) and (correction := strategy.get_correction()) is not None:
             problems += correction.find_problems_in(CorrectionContext(strategy, own, participation, memory))
         yield from ((("groups", name, *key.split(".")), message) for key, message in problems if key in _LENGTH_KEYS)
 

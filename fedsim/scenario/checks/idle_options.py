@@ -7,8 +7,10 @@ from dataclasses import replace
 
 from fedsim.compat.name_clashes import is_used_by_subclass, read_option
 from fedsim.compression.none import NoCompression
+from fedsim.core import Strategy
 from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.key_aliases import replace_key_aliases
+from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
 from fedsim.strategies.fedstale_recent import FedStaleRecent
@@ -49,7 +51,7 @@ def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]
             yield f"memory.{name}", _MEMORY_SWITCHES, reason
 
 
-def _list_idle_rule_options(rule: object) -> Iterator[IdleOption]:
+def _list_idle_rule_options(rule: Strategy) -> Iterator[IdleOption]:
     if is_gossip(rule):
         if read_option(rule, "balance") == "none":
             yield "cutoff", ("balance", "preset"), "`balance` is none"
@@ -59,8 +61,8 @@ def _list_idle_rule_options(rule: object) -> Iterator[IdleOption]:
     elif isinstance(rule, FedStaleRecent):
         if rule.beta == 0:
             yield "max_age", ("beta",), "`beta: 0` stores no updates"
-    elif getattr(rule, "normalise", "inverse_probability") != "inverse_probability":
+    elif not read_traits(rule).may_divide_by_probabilities:
         for name in ("probabilities", "cutoff"):
             yield name, ("normalise",), "the rule does not divide by probabilities"
-    elif getattr(rule, "probabilities", "estimated") != "estimated":
+    elif not read_traits(rule).may_estimate_probabilities:
         yield "cutoff", ("probabilities",), "the probabilities are not estimated"

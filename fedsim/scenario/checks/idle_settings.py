@@ -164,9 +164,11 @@ def find_zero_rate(scenario: Scenario, round: int) -> tuple[Key, str] | None:
             return ("client", "lr"), "raise it"
         return (("client", "lr_decay"), "raise it") if client.schedule is None else (("client", "schedule"), lengthen)
     section = ("strategy",) if rule is scenario.strategy else ("strategy", "inner")
-    if getattr(rule, "server_lr", None) == 0:
+    if rule is None:
+        return None
+    if rule.server_lr == 0:
         return (*section, "server_lr"), "raise it"
-    schedule = getattr(rule, "server_schedule", None)
+    schedule = rule.server_schedule
     if schedule is not None and not schedule.get_lr(rule.server_lr, round):
         return (*section, "server_schedule"), lengthen
     return None

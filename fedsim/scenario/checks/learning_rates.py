@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import LocalTrainingConfig, Rule
 from fedsim.scenario.checks.consistency import FLOAT32_MAX
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
@@ -23,9 +21,9 @@ def check_client_lr_schedule(client: LocalTrainingConfig, rounds: int) -> Proble
 
 
 @register_check("strategy.server_schedule", for_each_strategy=True)
-def check_server_lr_schedule(strategy: Any, rounds: int) -> ProblemIterator:
+def check_server_lr_schedule(strategy: Rule, rounds: int) -> ProblemIterator:
     """Reject a server learning rate schedule that counts local steps or grows beyond the range of float32."""
-    if strategy.server_schedule.by == "step":
+    if strategy.server_schedule is not None and strategy.server_schedule.by == "step":
         text = "cannot count local steps, because the server takes one step per round; use `round`"
         yield ("strategy", "server_schedule", "by"), text
         return

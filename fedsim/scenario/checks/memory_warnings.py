@@ -8,6 +8,7 @@ from fedsim.compression.none import NoCompression
 from fedsim.core import Correction, Strategy
 from fedsim.core.client_hooks import overrides
 from fedsim.core.needs import has_server
+from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario.client_hooks import list_client_hooks
 from fedsim.scenario.scenario import Scenario
 
@@ -17,7 +18,7 @@ def find_ineffective_memory_options(scenario: Scenario) -> Iterator[tuple[str, s
     if scenario.compare:  # The options may be meant for another strategy of the comparison.
         return
     memory = scenario.memory
-    name = scenario.strategy.name
+    name = read_traits(scenario.strategy).name
     stores_updates = _stores_updates(scenario)
     hooks = list_client_hooks(scenario)
     stores_vectors = stores_updates or any(hook.stored_vectors for hook in hooks)
@@ -43,15 +44,16 @@ def explain_outsized_stored_updates(scenario: Scenario) -> str | None:
     strategy = scenario.strategy
     client = scenario.client
     keeps_size = strategy.stores_updates and scenario.memory.of is None and strategy.memory_of == "update"
-    if not keeps_size or client.has_constant_lr or getattr(strategy.rule, "beta", None) == 0:
+    if not keeps_size or client.has_constant_lr or read_traits(strategy.rule).beta == 0:
         return None
     peak = 0.0
     for round in (*range(1, scenario.rounds, 1 + scenario.rounds // 2000), scenario.rounds):
         rate = client.get_lr(round)
         peak = max(peak, rate)
         if peak > 10.000001 * rate:
+            name = read_traits(strategy).name
             return (
-                f"the clients' learning rate falls more than tenfold by round {round:,}, but {strategy.name} uses "
+                f"the clients' learning rate falls more than tenfold by round {round:,}, but {name} uses "
                 "stored updates as they were sent, so old ones outweigh new ones; set `gradient` to rescale them, or "
                 "`update` to hide this warning"
             )
@@ -79,6 +81,6 @@ def _keeps_running_mean(strategy: Strategy) -> bool:
     if correction is not None and type(correction).get_stored_vector_means is not Correction.get_stored_vector_means:
         return True
     # With one beta per client, FedStale sums the stored updates anew in every round.
-    if getattr(rule, "beta", None) == "per_client":
+    if read_traits(rule).beta == "per_client":
         return False
     return type(rule).get_stored_update_mean is not Strategy.get_stored_update_mean

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from fedsim.core import Strategy
+from fedsim.core.strategy_traits import read_traits
+from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices
@@ -14,9 +15,9 @@ from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 
 @register_check("strategy.probabilities", for_each_strategy=True)
-def check_strategy_probability_list_length(data: Any, strategy: Any) -> ProblemIterator:
+def check_strategy_probability_list_length(data: DataConfig, strategy: Strategy) -> ProblemIterator:
     """Check that a list in `strategy.probabilities` has one entry per client."""
-    listed = strategy.probabilities
+    listed = read_traits(strategy).probabilities
     if isinstance(listed, tuple) and data.num_clients not in (None, len(listed)):
         yield (
             ("strategy", "probabilities"),
@@ -25,17 +26,17 @@ def check_strategy_probability_list_length(data: Any, strategy: Any) -> ProblemI
 
 
 @register_check("strategy.find_problems_in", "strategy.problems_in", for_each_strategy=True)
-def check_strategy_fits_client_count(data: Any, strategy: Any, folder: str) -> ProblemIterator:
+def check_strategy_fits_client_count(data: DataConfig, strategy: Strategy, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if (world := predict_environment(data, folder, [strategy])) is not None:
-        # Plugins written for release 0.2 call the method `problems_in`.
-        check = getattr(strategy, "find_problems_in", None) or strategy.problems_in
+        traits = read_traits(strategy)
+        check = traits.find_problems_in or traits.problems_in
         yield from run_section_validation_method("strategy", strategy, world, check)
 
 
 @register_check("devices")
 def check_device_speeds_fit_client_count(
-    data: Any, participation: Participation, devices: Devices, folder: str
+    data: DataConfig, participation: Participation, devices: Devices, folder: str
 ) -> ProblemIterator:
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
@@ -51,10 +52,12 @@ def check_device_speeds_fit_client_count(
 
 @register_check("strategy.get_option_needing_independence()", for_each_strategy=True)
 def check_participation_is_independent(
-    participation: Participation, devices: Devices | None, strategy: Any
+    participation: Participation, devices: Devices | None, strategy: Strategy
 ) -> ProblemIterator:
     """Reject a strategy option that assumes independent client participation if the scenario does not have it."""
     option = strategy.get_option_needing_independence()
+    if option is None:
+        return
     if devices is not None and devices.can_drop_clients:
         reason = "the participants also depend on the device speeds"
     elif not is_independent_bernoulli(participation):

@@ -10,8 +10,11 @@ from fedsim.core import ClientHooks, Strategy
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.personalization import PersonalMethod
 from fedsim.core.privacy_kinds import read_privacy_kinds
+from fedsim.core.strategy_traits import read_traits
+from fedsim.data.traits import read_data_traits
 from fedsim.models.lora import find_lora
 from fedsim.participation.distributions import LabelDirichlet
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.hook_collection import collect_hooks
 from fedsim.privacy.config import Privacy
 from fedsim.privacy.pld import explain_missing_library
@@ -35,9 +38,9 @@ REVIEWED_SECTIONS = frozenset(
 """The sections that need no declaration themselves. Any other section must declare its kinds, as a method does."""
 
 
-def is_weighted_average(rule: Any) -> bool:
+def is_weighted_average(rule: Strategy | None) -> bool:
     """Return whether a rule is built in, and is FedAvg's sum with coefficients that are known before training."""
-    if not isinstance(rule, FedAvg | FedAvgVariant) or hasattr(rule, "plugin_ref"):
+    if not isinstance(rule, FedAvg | FedAvgVariant) or isinstance(rule, PluginConfig):
         return False
     has_fixed_weights = not isinstance(rule, FedAvg) or "central" in rule.privacy_kinds
     return type(rule).__module__.startswith("fedsim.") and has_fixed_weights
@@ -64,7 +67,7 @@ def check_accountant_is_installed(privacy: Any) -> ProblemIterator:
 
 
 @register_check("privacy", for_each_strategy=True)
-def check_one_source_of_noise(privacy: Any, strategy: Any) -> ProblemIterator:
+def check_one_source_of_noise(privacy: Any, strategy: Strategy) -> ProblemIterator:
     """Reject the older keys of central privacy beside the section."""
     for key in ("server_noise", "dp_delta"):
         if isinstance(strategy, FedAvg) and getattr(strategy, key):
@@ -72,7 +75,7 @@ def check_one_source_of_noise(privacy: Any, strategy: Any) -> ProblemIterator:
 
 
 @register_check("privacy.budget", for_each_strategy=True)
-def check_available_clients_train(strategy: Any) -> ProblemIterator:
+def check_available_clients_train(strategy: Strategy) -> ProblemIterator:
     """Reject a budget if availability does not tell how often a client trains."""
     if is_gossip(strategy) and strategy.asynchronous is not None:
         text = "lets available clients skip rounds, but `privacy.budget` counts every round; remove one of them"
@@ -167,13 +170,13 @@ def _locate(path: Key, config: Any) -> tuple[Key, str]:
 
 def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
     """Yield (key, what it does) for each use of the data without noise that a run with accounting accepts."""
-    if getattr(scenario.data, "normalise", None) == "channel":
+    if read_data_traits(scenario.data).normalise == "channel":
         yield "data.normalise", "computes each channel's mean and deviation from all clients' data"
-    if getattr(scenario.data, "normalise", None) == "client":
+    if read_data_traits(scenario.data).normalise == "client":
         yield "data.normalise", "computes each column's mean and deviation from all examples of a client"
-    if scenario.data.dataset == "table" and getattr(scenario.data, "scale_label", False):
+    if scenario.data.dataset == "table" and read_data_traits(scenario.data).scale_label:
         yield "data.scale_label", "computes the label's mean and deviation from the clients' data"
-    if getattr(scenario.data, "missing", None) == "impute":
+    if read_data_traits(scenario.data).missing == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
     for path, part in walk_availability(scenario):
         if isinstance(part, LabelDirichlet):
@@ -182,5 +185,5 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "stop.metric", "chooses the last round from a metric"
     if scenario.server.examples is not None:
         yield "server.examples", "gives the server examples"
-    elif getattr(scenario.strategy.rule, "num_server_examples", None):
+    elif read_traits(scenario.strategy.rule).num_server_examples:
         yield "strategy.root_examples", "gives the server examples"

@@ -8,9 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import ClientDots, Cohort, Dot, FedsimError, Population, Rule
+from fedsim.core import ClientDots, Cohort, Dot, FedsimError, Population, Rule, Strategy
 from fedsim.core.aggregation_requests import DELTA, ROUNDING_ERROR_PREFIX
 from fedsim.core.contracts import Parameters
+from fedsim.core.strategy_traits import read_traits
 from fedsim.participation import Participation
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_count, register_check
@@ -33,13 +34,14 @@ def iterate_nested_participation_configs(config: Any) -> Iterator[Participation]
         yield from iterate_nested_participation_configs(value)
 
 
-def explain_unsupported_probe(rule: Any, population: Population, params: Parameters | None = None) -> str | None:
+def explain_unsupported_probe(rule: Rule, population: Population, params: Parameters | None = None) -> str | None:
     """Return a reason if the Monte Carlo probe cannot estimate an aggregation rule's bias and variance, else None.
 
     The probe has only each client's current update and last stored update, so it cannot run a rule that needs more.
     """
+    name = read_traits(rule).name
     if rule.has_client_models:
-        return f"in {rule.name} clients train from their own models, but the probe needs updates from the global model"
+        return f"in {name} clients train from their own models, but the probe needs updates from the global model"
     correction = rule.get_correction()
     empty_cohort = Cohort(1, np.zeros(0, np.int64))
     params = np.zeros(0, np.float32) if params is None else params
@@ -48,12 +50,12 @@ def explain_unsupported_probe(rule: Any, population: Population, params: Paramet
         requests += correction.ask(correction.start(params, population), empty_cohort).values()
     if all(request.of == DELTA or request.of.startswith(ROUNDING_ERROR_PREFIX) for request in requests):
         return None
-    text = f"{rule.name} uses vectors other than the clients' current and stored updates"
+    text = f"{name} uses vectors other than the clients' current and stored updates"
     return f"{text}, which the probe does not collect"
 
 
 @register_check("probe")
-def check_strategy_supports_probe(probe: Any, strategy: Any) -> ProblemIterator:
+def check_strategy_supports_probe(probe: Any, strategy: Strategy) -> ProblemIterator:
     """Check that the probe can estimate the bias and variance of the scenario's own strategy."""
     if not isinstance(strategy, Rule) or strategy.has_client_models:  # The declared needs reject these.
         return

@@ -6,7 +6,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from fedsim.attacks import Attack
-from fedsim.core import EnvironmentInfo
+from fedsim.core import EnvironmentInfo, Strategy
+from fedsim.core.strategy_traits import read_traits
+from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
 from fedsim.participation.buffered.config import BufferedServer
 from fedsim.participation.processes.uniform import Uniform
@@ -17,23 +19,23 @@ from fedsim.strategies.robust.fltrust import ROOT_EXAMPLES
 
 
 @register_check("attack")
-def check_attack_fits_client_count(data: Any, attack: Attack) -> ProblemIterator:
+def check_attack_fits_client_count(data: DataConfig, attack: Attack) -> ProblemIterator:
     """Check that the clients that an attack names exist."""
     if data.num_clients is not None:
         yield from run_section_validation_method("attack", attack, EnvironmentInfo(0, data.num_clients))
 
 
 @register_check("strategy.root_examples", for_each_strategy=True)
-def check_root_examples(strategy: Any, server: Any) -> ProblemIterator:
+def check_root_examples(strategy: Strategy, server: Any) -> ProblemIterator:
     """Reject two different numbers of examples for the server."""
-    count = getattr(strategy, "num_server_examples", None)
+    count = read_traits(strategy).num_server_examples
     if server.examples is not None and count not in (None, ROOT_EXAMPLES, server.examples):
         yield ("strategy", "root_examples"), f"differs from server.examples ({server.examples}); remove one of them"
 
 
 @register_check("strategy", for_each_strategy=True)
 def check_rule_gets_enough_rows(
-    data: Any, strategy: Any, participation: Participation, server: Any, attack: Attack | None
+    data: DataConfig, strategy: Strategy, participation: Participation, server: Any, attack: Attack | None
 ) -> ProblemIterator:
     """Reject a robust rule that would skip every step."""
     if isinstance(strategy, RobustRule) and data.num_clients is not None:
@@ -66,10 +68,10 @@ def explain_too_few_rows(rule: RobustRule, sizes: Iterable[int]) -> tuple[str, s
     if not largest:
         return None
     f = rule.resolve_f(largest)
-    key = "keep" if (getattr(rule, "keep", None) or 0) > largest else "f"
+    key = "keep" if (read_traits(rule).keep or 0) > largest else "f"
     needed = f"needs at least {rule.count_required_rows(f)} rows for f = {f}"
     if rule.preaggregate:
         needed = f"with its `preaggregate` needs more rows for f = {f}"
-    name = getattr(rule, "name", type(rule).__name__)
+    name = read_traits(rule).name or type(rule).__name__
     remedy = f"lower `{key}`" if rule.stores_updates else f"lower `{key}`, enlarge the cohorts or set `over: stored`"
     return key, f"{name} {needed}, but it gets at most {largest}, so every step would be skipped; {remedy}"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from fedsim.core import Strategy
+from fedsim.core.strategy_traits import read_traits
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.selector import Selection, get_adaptive_selector
@@ -29,10 +29,11 @@ def check_selector(participation: Participation, devices: Devices | None) -> Pro
 
 
 @register_check("participation.select", for_each_strategy=True)
-def check_rule_divides_by_chances(participation: Participation, strategy: Any) -> ProblemIterator:
+def check_rule_divides_by_chances(participation: Participation, strategy: Strategy) -> ProblemIterator:
     """Reject a selector that draws with unequal chances if the rule would ignore them."""
     selector = get_adaptive_selector(participation)
-    if selector is not None and selector.knows_chances and not getattr(strategy.rule, "sampled_sums", ()):
-        text = f"{strategy.name} with these options does not divide by the chances with which the selector draws"
+    if selector is not None and selector.knows_chances and not read_traits(strategy.rule).sampled_sums:
+        name = read_traits(strategy).name
+        text = f"{name} with these options does not divide by the chances with which the selector draws"
         advice = "use fedstale, or fedavg or fedvarp with `normalise: inverse_probability`"
         yield ("strategy", "name"), f"{text}; {advice}"

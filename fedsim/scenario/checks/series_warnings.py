@@ -12,6 +12,7 @@ from fedsim.data.plugin import CustomData, get_builtin_data_option
 from fedsim.data.reading.padding import sample_examples
 from fedsim.data.reading.series_doubts import find_overlap, has_unequal_sensors
 from fedsim.data.table import Table
+from fedsim.data.traits import read_data_traits
 from fedsim.scenario.scenario import Scenario
 
 Warnings = Iterator[tuple[str, str]]
@@ -29,15 +30,16 @@ def _find_leaks(scenario: Scenario, data: Partitioned) -> Warnings:
     has_windows = isinstance(config, Table) and config.window is not None
     if data.given_arrays is None or has_windows or get_builtin_data_option(config, "split_by") == "random":
         return
+    traits = read_data_traits(config)
     drawn = {
-        "the test set": not data.given_arrays.has_test_set and find_indices(config.partition) is None,
+        "the test set": not data.given_arrays.has_test_set and find_indices(traits.partition) is None,
         "`validation`": scenario.validation,
-        "`test_per_client`": config.test_per_client,
+        "`test_per_client`": traits.test_per_client,
     }
     parts = " and ".join(name for name, is_drawn in drawn.items() if is_drawn)
     if not parts:
         return
-    if data.time_split is None and config.split_by == "time":
+    if data.time_split is None and traits.split_by == "time":
         problem = f"goes to your dataset, which takes that key, so fedsim still draws {parts} at random"
         yield "data.split_by", f"{problem}; to let fedsim split by time, remove the parameter or `**kwargs`"
         return

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Rule
+from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Rule, Strategy
+from fedsim.core.strategy_traits import read_traits
+from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
@@ -18,7 +20,7 @@ ALL_ROUNDS = 10**9
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_async_server_fits_client_count(data: Any, server: Any, folder: str) -> ProblemIterator:
+def check_async_server_fits_client_count(data: DataConfig, server: Any, folder: str) -> ProblemIterator:
     """Check that an asynchronous server's settings need no more clients than exist.
 
     This covers the number of clients that train concurrently, and the client IDs in `server.arrivals`.
@@ -47,7 +49,7 @@ def check_async_faults(server: Any, faults: Faults | None) -> ProblemIterator:
 @register_check(BUFFERED_TRIGGER)
 def check_async_update_buffer_can_fill(
     seed: int,
-    data: Any,
+    data: DataConfig,
     server: Any,
     participation: Participation,
     devices: Devices | None,
@@ -69,11 +71,11 @@ def check_async_update_buffer_can_fill(
 
 
 @register_check(BUFFERED_TRIGGER, for_each_strategy=True)
-def check_strategy_supports_async(server: Any, strategy: Any) -> ProblemIterator:
+def check_strategy_supports_async(server: Any, strategy: Strategy) -> ProblemIterator:
     """Reject an asynchronous server with a strategy that needs per-round probabilities."""
     if not isinstance(strategy, Rule):
         return
-    name = getattr(strategy, "name", "")
+    name = read_traits(strategy).name
     # Listed arrivals may repeat the participation process. This is checked when the run is assembled.
     if server.arrivals is None and strategy.needs_probabilities():
         text = f"{name} divides by each client's probability of being in a buffer, which is unknown"

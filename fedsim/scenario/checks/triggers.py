@@ -21,7 +21,9 @@ from inspect import signature
 from pkgutil import walk_packages
 from typing import Any, TypeVar
 
+from fedsim.core import Strategy
 from fedsim.core.config.class_cache import cache_per_class
+from fedsim.core.strategy_traits import read_traits
 
 ProblemIterator = Iterator[tuple[tuple[str, ...], str]]
 F = TypeVar("F", bound=Callable[..., ProblemIterator])
@@ -92,12 +94,12 @@ def _parse_check_trigger(text: str) -> ScenarioCheckCondition:
     return ScenarioCheckCondition(section, inner.removesuffix("()"), value, inner.endswith("()"))
 
 
-def get_dry_run_client_count(rule: Any) -> int:
+def get_dry_run_client_count(rule: Strategy) -> int:
     """Return how many clients to use in a small test run of an aggregation rule during validation.
 
     This is the length of the rule's list of participation probabilities, or 2 if it has no such list.
     """
-    listed = getattr(rule, "probabilities", None)
+    listed = read_traits(rule).probabilities
     return len(listed) if isinstance(listed, tuple) else 2
 
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.data.traits import DataConfig
+from fedsim.models.config import Model
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 
 LINEAR_MODELS = ("linear", "linear-regression")
 
 
 @register_check("uplink.weights")
-def check_error_feedback_client_weights(uplink: Any, data: Any, model: Any) -> ProblemIterator:
+def check_error_feedback_client_weights(uplink: Any, data: DataConfig, model: Model) -> ProblemIterator:
     """Check that compression with weighted error feedback (EF21-W) has a weight for every client."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):

@@ -10,8 +10,11 @@ from fedsim.compat.name_clashes import read_option
 from fedsim.compression.none import NoCompression
 from fedsim.core import Problem, Strategy
 from fedsim.core.contracts import Ids
+from fedsim.core.strategy_traits import read_traits
+from fedsim.core.traits import ABSENT
 from fedsim.data.table import Table
 from fedsim.data.text import Text
+from fedsim.data.traits import DataConfig
 from fedsim.personal.local import LocalOnly
 from fedsim.scenario.checks.consistency import predict_environment
 from fedsim.scenario.checks.event_tables import find_traces_of_data
@@ -178,7 +181,7 @@ def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, 
     rule = scenario.strategy.rule
     if server is None:
         if rule is not None and rule.asynchronous:
-            text = f"{scenario.strategy.name} runs in synchronous rounds here, so no update is stale"
+            text = f"{read_traits(scenario.strategy).name} runs in synchronous rounds here, so no update is stale"
             yield ("strategy", "name"), f"{text}; for asynchronous training, add `server: {{kind: buffered}}`"
     elif server.simulates_update_arrival_times:
         for path, trace_s in list_trace_clocks(scenario):
@@ -191,13 +194,13 @@ def _find_server_type_warnings(scenario: Scenario) -> Iterator[tuple[tuple[str, 
 
 def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:
     """Yield (key, reason) for each strategy option that does not do what it suggests."""
-    divides_by = getattr(rule, "normalise", "inverse_probability")
-    if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
-        yield "probabilities", f"has no effect with `normalise: {divides_by}`; only inverse_probability uses it"
-    is_estimated = divides_by == "inverse_probability" and getattr(rule, "probabilities", "estimated") == "estimated"
+    traits = read_traits(rule)
+    if not traits.may_divide_by_probabilities and traits.probabilities not in (ABSENT, "known"):
+        yield "probabilities", f"has no effect with `normalise: {traits.normalise}`; only inverse_probability uses it"
+    is_estimated = traits.may_divide_by_probabilities and traits.may_estimate_probabilities
     if not is_estimated and read_option(rule, "cutoff") not in (None, getattr(type(rule), "cutoff", None)):
         yield "cutoff", "has no effect, because the rule does not divide by estimated probabilities"
-    if getattr(rule, "flower", None) in FLOWER_ADAPTIVE_CLIPPING:
+    if traits.flower in FLOWER_ADAPTIVE_CLIPPING:
         text = "Flower 1.41's adaptive clipping moves its bound the wrong way: the bound falls when updates are clipped"
         yield "flower", f"{text}; use fixed clipping, or fedavg with `privacy: {{kind: central, adaptive: {{}}}}`"
 
@@ -208,7 +211,7 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
     common = set(_find_idle_settings(scenario))
     for variant in variants:
         if _is_misleading_label(variant, scenario):
-            text = f"is only a label here, so this entry runs {variant.scenario.strategy.name}"
+            text = f"is only a label here, so this entry runs {read_traits(variant.scenario.strategy).name}"
             yield ("compare", str(variant.position), "name"), f"{text}; add `strategy: {variant.name}`, or rename it"
         own = set(_find_idle_settings(variant.scenario)) - common
         for path, text in _find_ineffective_options(variant.scenario):
@@ -230,17 +233,13 @@ def _is_misleading_label(variant: Variant, scenario: Scenario) -> bool:
     def describe_method(of: Scenario) -> tuple[object, ...]:
         return of.strategy, of.personal, of.client.work, of.client.app, list_client_hooks(of)
 
-    is_other_strategy = variant.name in get_catalog() and variant.name != variant.scenario.strategy.name
+    is_other_strategy = variant.name in get_catalog() and variant.name != read_traits(variant.scenario.strategy).name
     return is_other_strategy and describe_method(variant.scenario) == describe_method(scenario)
 
 
-def _dataset_uses_character_tokens(data: object) -> bool:
+def _dataset_uses_character_tokens(data: DataConfig) -> bool:
     """Return whether a text dataset uses one token ID per character."""
-    return (
-        not data.is_token_id_file
-        if isinstance(data, Text)
-        else getattr(data, "dataset", None) in ("shakespeare", "leaf")
-    )
+    return not data.is_token_id_file if isinstance(data, Text) else data.dataset in ("shakespeare", "leaf")
 
 
 def _warn_if_sweep_is_ignored(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -20,6 +20,7 @@ from fedsim.data.reading.leaf import list_json_files
 from fedsim.data.reading.npz_headers import read_array_headers
 from fedsim.data.reading.table_parsing import splits_by_time
 from fedsim.data.table import Table
+from fedsim.data.traits import read_data_traits
 from fedsim.scenario import Scenario, override
 
 
@@ -43,7 +44,7 @@ class SplitFixer:
     def _splits_by_seed(self, scenario: Scenario) -> bool:
         data = scenario.data
         key = get_split_seed_key(data)
-        is_users_option = any(option.name == key for option in getattr(data, "passed", ()))
+        is_users_option = any(option.name == key for option in read_data_traits(data).passed)
         if getattr(data, key, 0) is not None or is_users_option or _is_split_by_time(scenario):
             return False
         if isinstance(data, CustomData):
@@ -54,7 +55,7 @@ class SplitFixer:
             return "x_test" not in read_array_headers(resolve_path(data.path, scenario.folder))
         if isinstance(data, Femnist):
             return not list_json_files(resolve_path(data.path, scenario.folder) / "test")
-        return (data.test if isinstance(data, Hub) else getattr(data, "test_path", None)) is None
+        return (data.test if isinstance(data, Hub) else read_data_traits(data).test_path) is None
 
     def list_caveats(self, scenario: Scenario) -> Iterator[str]:
         """Yield a sentence for each kind of held-out data that the trials may have met."""
@@ -63,7 +64,7 @@ class SplitFixer:
             is_custom and self._differ(scenario, replace(scenario, seed=scenario.seed ^ 1))
         ):
             yield "The test set changes with the seed, so tuning may have met test examples."
-        if getattr(scenario.data, "test_per_client", None) and not _is_split_by_time(scenario):
+        if read_data_traits(scenario.data).test_per_client and not _is_split_by_time(scenario):
             yield "Each seed redraws the clients' own test sets (`test_per_client`), so tuning met examples of those."
         if scenario.evaluate.held_out is not None:
             yield "Each seed redraws the held-out clients (`evaluate.held_out`), so tuning met examples of those."

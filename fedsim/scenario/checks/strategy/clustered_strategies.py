@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from fedsim.core import Strategy
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.needs import has_server
+from fedsim.core.strategy_traits import read_traits
+from fedsim.data.traits import DataConfig
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+
+if TYPE_CHECKING:
+    from fedsim.models.point import Point
 
 
 def check_per_cluster_aggregation_rules(
@@ -26,23 +32,20 @@ def check_per_cluster_aggregation_rules(
                 yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
-def _is_clustered_strategy(strategy: Any) -> bool:
-    # An inline isinstance would narrow the type to the base class, which has no `name`.
-    return isinstance(strategy, ClusteredStrategy)
-
-
 @register_check("model.has_per_node_init")
-def check_number_of_initial_models(data: Any, model: Any, strategy: Any) -> ProblemIterator:
+def check_number_of_initial_models(data: DataConfig, model: Point, strategy: Strategy) -> ProblemIterator:
     """Check a list of initial models in `model.init`: gossip needs one per client, and clustering one per cluster."""
-    if has_server(strategy) and not _is_clustered_strategy(strategy):
+    if has_server(strategy) and not isinstance(strategy, ClusteredStrategy):
         yield (
             ("model", "init"),
             "lists several initial models, which only gossip and clustered strategies support; "
-            f"for {strategy.name}, give one list of numbers",
+            f"for {read_traits(strategy).name}, give one list of numbers",
         )
-    elif _is_clustered_strategy(strategy) and len(model.initial_parameter_vectors) != strategy.num_initial_models:
+    elif (
+        isinstance(strategy, ClusteredStrategy) and len(model.initial_parameter_vectors) != strategy.num_initial_models
+    ):
         text = f"takes one starting point for each of its models ({strategy.num_initial_models})"
-        yield ("model", "init"), f"{strategy.name} {text}, got {len(model.initial_parameter_vectors)}"
+        yield ("model", "init"), f"{read_traits(strategy).name} {text}, got {len(model.initial_parameter_vectors)}"
     elif (
         not has_server(strategy)
         and data.num_clients is not None

@@ -7,8 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import Correction, FedsimError, LocalTrainingConfig, Rule
+from fedsim.core import Correction, FedsimError, LocalTrainingConfig, Rule, Strategy
 from fedsim.core.contracts import CorrectionContext
+from fedsim.core.strategy_traits import read_traits
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_count, register_check
@@ -19,11 +20,11 @@ from fedsim.task import LearningTask
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
 def check_drift_correction_is_compatible(
-    strategy: Any, client: LocalTrainingConfig, participation: Participation, memory: MemoryOptions
+    strategy: Strategy, client: LocalTrainingConfig, participation: Participation, memory: MemoryOptions
 ) -> ProblemIterator:
     """Check that a client drift correction works with the aggregation rule, local training and participation."""
-    correction = strategy.get_correction() if isinstance(strategy, Rule) else None
-    if correction is None:  # Gossip strategies have an unrelated option with the same name.
+    # Gossip strategies have an unrelated option with the same name.
+    if not isinstance(strategy, Rule) or (correction := strategy.get_correction()) is None:
         return
     for key, message in correction.find_problems_in(CorrectionContext(strategy, client, participation, memory)):
         yield tuple(key.split(".")), message
@@ -31,7 +32,7 @@ def check_drift_correction_is_compatible(
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
 def check_full_participation(
-    strategy: Any, participation: Participation, devices: Devices | None, on_client_error: str
+    strategy: Strategy, participation: Participation, devices: Devices | None, on_client_error: str
 ) -> ProblemIterator:
     """Require full participation for a client drift correction that needs every client in every round."""
     correction = _get_correction_needing_all_clients(strategy)
@@ -52,24 +53,24 @@ def check_full_participation(
 
 
 @register_check("strategy.correction", "strategy.get_correction()", for_each_strategy=True)
-def require_averaging_for_drift_correction(strategy: Any) -> ProblemIterator:
+def require_averaging_for_drift_correction(strategy: Strategy) -> ProblemIterator:
     """Require plain averaging on the server if the client drift correction assumes it.
 
     Server options that make the new global model differ from the average of the client models are rejected.
     """
     correction = _get_correction_needing_all_clients(strategy)
-    if correction is None:
+    if correction is None or not isinstance(strategy, Rule):
         return
     text = f"cannot be used with {correction.name}: {correction.full_participation_reason}; remove this key"
     for key in ("server_lr", "server_schedule", "server_optimizer", "server_weight_decay"):
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
     if not _rule_gives_same_model_as_fedavg(strategy, correction):
-        text = f"cannot be used with {strategy.name}, which does not take a plain average"
+        text = f"cannot be used with {read_traits(strategy).name}, which does not take a plain average"
         yield ("strategy", "correction"), f"{text}: {correction.full_participation_reason}; use fedavg"
 
 
-def _get_correction_needing_all_clients(strategy: Any) -> Any:
+def _get_correction_needing_all_clients(strategy: Strategy) -> Any:
     """Return a strategy's client drift correction if it needs full participation, and None otherwise."""
     correction = strategy.get_correction() if isinstance(strategy, Rule) else None
     return None if correction is None or correction.full_participation_reason is None else correction
@@ -97,9 +98,9 @@ def _rule_gives_same_model_as_fedavg(rule: Rule, correction: Correction) -> bool
 
 
 @register_check("strategy.needs_fisher", for_each_strategy=True)
-def check_fisher_information_is_computable(strategy: Any, task: LearningTask | None) -> ProblemIterator:
+def check_fisher_information_is_computable(strategy: Strategy, task: LearningTask | None) -> ProblemIterator:
     """Require a likelihood loss for strategies that use Fisher information."""
     loss = None if task is None else task.loss
     if loss is not None and not loss.supports_fisher_information:
-        text = f"{strategy.name} needs Fisher information, which the loss {loss.kind} does not define"
+        text = f"{read_traits(strategy).name} needs Fisher information, which the loss {loss.kind} does not define"
         yield ("task", "loss"), f"{text}; use cross_entropy, mse or bce"

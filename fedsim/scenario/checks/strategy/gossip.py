@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.compat.name_clashes import read_option
 from fedsim.compat.signatures import find_own_callers, get_function, list_users_members
 from fedsim.compression.none import NoCompression
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.peers import is_gossip
 
@@ -24,7 +24,7 @@ _UNCALLED_METHODS = {
 
 
 @register_check("strategy.tracking", for_each_strategy=True)
-def check_tracking_uses_plain_sgd(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_tracking_uses_plain_sgd(strategy: Strategy, client: LocalTrainingConfig) -> ProblemIterator:
     """Require SGD without momentum, because z_i must be the mean of the steps' gradients."""
     if not is_gossip(strategy) or not strategy.tracking:
         return
@@ -36,7 +36,7 @@ def check_tracking_uses_plain_sgd(strategy: Any, client: LocalTrainingConfig) ->
 
 
 @register_check("uplink", for_each_strategy=True)
-def check_compressed_gossip(strategy: Any, uplink: Any) -> ProblemIterator:
+def check_compressed_gossip(strategy: Strategy, uplink: Any) -> ProblemIterator:
     """Reject what the public copies of CHOCO-SGD replace or cannot follow."""
     if not is_gossip(strategy) or uplink is None:
         return

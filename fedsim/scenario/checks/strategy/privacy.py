@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Literal
 
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.client_hooks import overrides
+from fedsim.core.strategy_traits import read_traits
+from fedsim.models.config import Model
+from fedsim.models.traits import read_model_traits
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.bernoulli import Bernoulli
@@ -27,7 +30,7 @@ METHODS_WITH_STATELESS_UPDATES = (Ditto, PFedMe)
 
 
 @register_check("strategy.server_noise", for_each_strategy=True)
-def check_sensitivity_is_known(strategy: Any) -> ProblemIterator:
+def check_sensitivity_is_known(strategy: Strategy) -> ProblemIterator:
     """Reject differential privacy noise if the maximum influence of one client on the aggregate is unknown."""
     if type(strategy) is not FedAvg:
         yield (
@@ -35,7 +38,8 @@ def check_sensitivity_is_known(strategy: Any) -> ProblemIterator:
             "is not available in a subclass of fedavg, because the noise is calibrated "
             "to the built-in aggregation; use fedavg itself, or remove this key",
         )
-    if strategy.normalise == "inverse_probability" and strategy.probabilities == "estimated":
+    traits = read_traits(strategy)
+    if traits.normalise == "inverse_probability" and traits.probabilities == "estimated":
         yield (
             NOISE_KEY,
             "needs a bound on each client's weight, but `probabilities: estimated` gives no such bound; "
@@ -44,22 +48,23 @@ def check_sensitivity_is_known(strategy: Any) -> ProblemIterator:
 
 
 @register_check("strategy.server_noise", for_each_strategy=True)
-def check_noise_has_clipping_norm(strategy: Any, client: LocalTrainingConfig) -> ProblemIterator:
+def check_noise_has_clipping_norm(strategy: Strategy, client: LocalTrainingConfig) -> ProblemIterator:
     """Require a clipping norm for differential privacy noise, because the noise is a multiple of that norm."""
     if client.clip_update is None:
         yield NOISE_KEY, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
 
 
 @register_check("strategy.dp_delta", for_each_strategy=True)
-def check_noise_multiplier_range(strategy: Any) -> ProblemIterator:
+def check_noise_multiplier_range(strategy: Strategy) -> ProblemIterator:
     """Require a noise multiplier in the range that the privacy accountant supports."""
-    if not 0.1 <= strategy.server_noise <= 1e6:
-        yield DELTA_KEY, f"needs server_noise between 0.1 and 1e6, got {strategy.server_noise:g}"
+    noise = read_traits(strategy).server_noise
+    if not 0.1 <= noise <= 1e6:
+        yield DELTA_KEY, f"needs server_noise between 0.1 and 1e6, got {noise:g}"
 
 
 @register_check("strategy.dp_delta", for_each_strategy=True)
 def check_every_sampled_client_replies(
-    strategy: Any, devices: Devices | None, faults: Faults | None, on_client_error: str
+    strategy: Strategy, devices: Devices | None, faults: Faults | None, on_client_error: str
 ) -> ProblemIterator:
     """Reject privacy accounting if sampled clients can drop out, because of deadlines, faults or errors."""
     if devices is not None or faults is not None or on_client_error == "drop":
@@ -72,18 +77,18 @@ def check_every_sampled_client_replies(
 
 @register_check("strategy.dp_delta", for_each_strategy=True)
 def check_accountant_assumptions(
-    strategy: Any, participation: Any, client: LocalTrainingConfig, model: Any
+    strategy: Strategy, participation: Any, client: LocalTrainingConfig, model: Model
 ) -> ProblemIterator:
     """Reject settings for which the reported privacy budget (epsilon) would not be a valid bound."""
     yield from ((DELTA_KEY, text) for text in find_unmet_privacy_assumptions(strategy, participation, client, model))
 
 
 def find_unmet_privacy_assumptions(
-    strategy: Any, participation: Any, client: LocalTrainingConfig, model: Any
+    strategy: Strategy, participation: Any, client: LocalTrainingConfig, model: Model
 ) -> Iterator[str]:
     """Yield an error message for each assumption of the privacy accountant that a scenario violates."""
     yield from _check_client_sampling_for_privacy(strategy, participation)
-    if getattr(model, "buffers", None) == "local":
+    if read_model_traits(model).buffers == "local":
         yield (
             "cannot be combined with model.buffers: local, because the global model would hold the clients' buffers "
             "(such as BatchNorm statistics) without clipping or noise; use buffers: frozen"
@@ -100,7 +105,7 @@ def find_unmet_privacy_assumptions(
 
 def explain_withheld_epsilon(scenario: Any) -> str | None:
     """Return why a scenario that is accepted with `dp_delta` reports no epsilon, or None if it reports one."""
-    if getattr(scenario.strategy, "dp_delta", None) is None:
+    if read_traits(scenario.strategy).dp_delta is None:
         return None
     if invalid := next(find_invalid_parts(vars(scenario), "central"), None):
         path, reason = invalid
@@ -117,7 +122,7 @@ def find_secret_sampling(scenario: Any) -> Literal["poisson", "fixed size"] | No
     changes_cohort = scenario.effective_devices or scenario.faults or scenario.evaluate.held_out is not None
     if changes_cohort or participation.has_modulation_or_selection or scenario.effective_privacy.bands > 1:
         return None
-    divides = getattr(rule, "normalise", "participants") == "participants"
+    divides = read_traits(rule).divides_by_participants
     # The round in which a run reaches `stop.max_bytes` reveals how much its cohorts sent.
     stops_by_bytes = scenario.stop is not None and scenario.stop.max_bytes is not None
     # Subclasses do not count, because they can sample in any way.
@@ -137,7 +142,7 @@ def find_secret_sampling(scenario: Any) -> Literal["poisson", "fixed size"] | No
 
 def was_epsilon_corrected(scenario: Any) -> bool:
     """Return whether release 0.3 reported another epsilon for `dp_delta`."""
-    if getattr(scenario.strategy, "dp_delta", None) is None:
+    if read_traits(scenario.strategy).dp_delta is None:
         return False
     lost_amplification = type(scenario.effective_participation) is not Full and find_secret_sampling(scenario) is None
     return lost_amplification or explain_withheld_epsilon(scenario) is not None
@@ -160,9 +165,9 @@ def _find_stateful_client_option(client: LocalTrainingConfig) -> str | None:
     return "work" if isinstance(client.work, PluginConfig) else None
 
 
-def _check_client_sampling_for_privacy(strategy: Any, participation: Any) -> Iterator[str]:
+def _check_client_sampling_for_privacy(strategy: Strategy, participation: Any) -> Iterator[str]:
     supported = "needs participation of kind full, uniform, or bernoulli with one probability for all clients"
-    by_participants = strategy.normalise == "participants"
+    by_participants = read_traits(strategy).normalise == "participants"
     kind = type(participation)  # Subclasses do not count, because they can sample in any way.
     if kind not in (Full, Uniform, Bernoulli):
         yield f"{supported}; got {participation.kind}"
