@@ -12,43 +12,20 @@ import numpy as np
 
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric_column
-from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
+from fedsim.tabular.cells import find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.header import normalize_column_name, strip_and_normalize_unicode
 from fedsim.tabular.json_rows import format_text_cell
-from fedsim.tabular.numbers import DecimalMark, Mask, NumberParser, Vector, normalize_number_text
+from fedsim.tabular.numbers import DecimalMark, NumberParser
+from fedsim.tabular.parquet import is_parquet as is_parquet
+from fedsim.tabular.parquet import read_frame
+from fedsim.tabular.table_column import TableColumn as TableColumn
+from fedsim.tabular.table_column import has_final_semicolons, parse_text_column, strip_final_semicolons
 from fedsim.tabular.text_column import TextColumn
 
 if TYPE_CHECKING:
     import pandas as pd
-
-_BOOLEANS = {"false": 0.0, "true": 1.0}
-
-
-@dataclass(frozen=True)
-class TableColumn:
-    """One column of a table file, both as numbers and as the original text.
-
-    Attributes
-    ----------
-    values : the numbers, with 0 and 1 for false and true; NaN where a cell is missing or is text.
-    is_text : a mask of the cells that are neither a number nor a missing value.
-    cells : the cells as they were written.
-    decimal_mark : the decimal mark in `cells`.
-    """
-
-    name: str
-    values: Vector
-    is_text: Mask
-    cells: TextColumn
-    decimal_mark: DecimalMark = "point"
-
-    def concatenate(self, other: TableColumn) -> TableColumn:
-        """Return these rows, followed by those of `other`."""
-        values = np.concatenate([self.values, other.values])
-        is_text = np.concatenate([self.is_text, other.is_text])
-        return TableColumn(self.name, values, is_text, self.cells.concatenate(other.cells), self.decimal_mark)
 
 
 @dataclass(frozen=True)
@@ -79,11 +56,6 @@ class TableFile:
         return f"row {row} of {self.path}" if self.lines is None else f"line {self.lines[row]} of {self.path}"
 
 
-def is_parquet(path: Path) -> bool:
-    """Return whether the file name ends in .parquet or .pq."""
-    return path.suffix.lower() in (".parquet", ".pq")
-
-
 def open_table(
     path: Path,
     label: str,
@@ -106,12 +78,12 @@ def open_table(
             if count > len(cells.names):
                 message = f"has {count} cells, but there are {len(cells.names)} columns; quote cells with a delimiter"
                 raise ReadError(path, message, int(cells.lines[row]))
-    has_semicolons = not dialect.text_columns and _has_final_semicolons(cells)
+    has_semicolons = not dialect.text_columns and has_final_semicolons(cells)
     if has_semicolons and get_behaviors().strips_final_semicolons:
-        _strip_final_semicolons(cells, [label, client, *features])
+        strip_final_semicolons(cells, [label, client, *features])
     names = tuple(name or f"{UNNAMED_COLUMN_PREFIX}{index}" for index, name in enumerate(cells.names))
     parser = NumberParser(cells, decimal, find_matching_columns(names, client) if client else ())
-    column = partial(_parse_text_column, cells, parser, names)
+    column = partial(parse_text_column, cells, parser, names)
     warnings: list[tuple[str | None, str]] = [(None, f"{path}: {cells.skipped}")] if cells.skipped else []
     if cells.quote_warning:
         advice = "set `data.quoting: true` if quotes enclose cells, or `false` if they are part of the text"
@@ -122,49 +94,11 @@ def open_table(
     )
 
 
-def _has_final_semicolons(cells: TableCells) -> bool:
-    """Return whether the lines end in a number and a semicolon, as those of some sensor logs do."""
-    if cells.delimiter in (None, ";") or not len(cells.lines):
-        return False
-    first = cells.columns[-1].take([0])[0].strip()
-    return first.endswith(";") and normalize_number_text(first[:-1], "point") is not None
-
-
-def _strip_final_semicolons(cells: TableCells, named: Sequence[str | None]) -> None:
-    *others, last = cells.columns
-    cells.columns = [*others, TextColumn(lambda: [cell.rstrip().removesuffix(";") for cell in last.tolist()])]
-    if cells.names[-1] not in named:
-        cells.names = (*cells.names[:-1], cells.names[-1].removesuffix(";"))
-
-
-def _parse_text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> TableColumn:
-    numbers = parser.parse(index)
-    written = cells.columns[index]
-    values = numbers.values
-    is_text = numbers.is_text
-    if (
-        is_text.any()
-        and np.isnan(values).all()
-        and written.take([int(is_text.argmax())])[0].strip().lower() in _BOOLEANS
-    ):
-        texts, codes = written.factorize()
-        booleans = np.array([_BOOLEANS.get(text.strip().lower(), np.nan) for text in texts])[codes]
-        if not np.isnan(booleans[is_text]).any():
-            values = booleans
-            is_text = np.zeros_like(is_text)
-    return TableColumn(names[index], values, is_text, written, numbers.decimal_mark)
-
-
 def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
-    import pandas as pd
     import pyarrow
     from pyarrow import parquet
 
-    try:
-        frame = pd.read_parquet(path).rename(columns=str)
-    except (OSError, ValueError, pyarrow.ArrowException) as error:
-        raise ReadError(path, f"cannot be read as Parquet: {error}") from error
-    frame = _move_index_to_columns(frame, wanted)
+    frame = _move_index_to_columns(read_frame(path), wanted)
     file = open_frame(frame, (), path)
 
     def texts(index: int) -> list[str]:

@@ -10,18 +10,16 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.table_columns import ColumnError, find_column
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.tabular.cells import find_matching_columns
+from fedsim.tabular.folders import TABLE_SUFFIX as TABLE_SUFFIX
+from fedsim.tabular.folders import describe_other_entries, name_client
+from fedsim.tabular.folders import list_table_files as list_table_files
 from fedsim.tabular.text_column import TextColumn
 
 FILE_COLUMN = "(file name)"
 """The column that is added to a folder's table, and serves as its `client`."""
-TABLE_SUFFIX = re.compile(
-    r"(?i)\.(csv|tsv|tab|txt|dat|data|log|xlsx|xlsm|json|jsonl|ndjson|parquet|pq)(\.(gz|bz2|xz|zst|zip))?$"
-)
-_NO_DATA = re.compile(r"(?i)\.|~\$|__MACOSX|(readme|licen[cs]e|thumbs|desktop(?=\.ini))\b")
 
 
 @dataclass(frozen=True)
@@ -34,15 +32,6 @@ class _JoinedFiles(TableFile):
                 break
             row -= part.num_rows
         return part.describe_row(row)
-
-
-def list_table_files(folder: Path) -> list[Path]:
-    """Return the table files directly in a folder, sorted by name."""
-    return [path for path in _list_entries(folder) if TABLE_SUFFIX.search(path.name) and not path.is_dir()]
-
-
-def _list_entries(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.glob("*") if not _NO_DATA.match(path.name))
 
 
 def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds_names: bool) -> TableFile:
@@ -70,10 +59,8 @@ def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds
         return [cell for file in files for cell in file.cells(find_column(file, names[index], key))]
 
     warnings = [warning for file in files for warning in file.warnings]
-    if others := sorted({path.name for path in _list_entries(folder)} - {file.path.name for file in files}):
-        warnings.append(
-            (None, f"{folder}: not read, because they are no table files: {join_names_for_message(others)}")
-        )
+    if unread := describe_other_entries(folder):
+        warnings.append((None, f"{folder}: {unread}"))
     return _JoinedFiles(
         folder,
         (*names, FILE_COLUMN) if adds_names else tuple(names),
@@ -88,7 +75,7 @@ def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds
 def _build_file_column(files: Sequence[TableFile], key: str) -> TableColumn:
     paths: dict[str, Path] = {}
     for file in files:
-        name = re.sub(r"(?<=.)[_-](train|test)$", "", TABLE_SUFFIX.sub("", file.path.name))
+        name = name_client(file.path)
         if paths.setdefault(name, file.path) != file.path:
             advice = "rename one, or move test files to a folder of their own and set `data.test_path`"
             raise ColumnError(key, f"{paths[name]} and {file.path} both name the client {name!r}; {advice}")
