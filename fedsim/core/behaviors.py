@@ -143,7 +143,6 @@ class Behaviors:
     peers_stay_for_messages: bool = since(
         "0.10", "Under `dropouts`, a gossip client must also stay for one upload and one download."
     )
-    joins_date_and_time: bool = since("0.10", "A trace's times of day belong to the dates in its column `date`.")
     bills_requested_vectors: bool = since("0.8", "A rule that never requests the update does not upload it.")
 
     # Training and aggregation

@@ -13,6 +13,7 @@ devices.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +23,13 @@ from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.membership import get_file_scope
-from fedsim.participation.traces.log import DeviceLog
+from fedsim.participation.traces.log import DeviceLog, hash_file
 from fedsim.participation.traces.rows import LogClock
 from fedsim.participation.traces.sessions import Sessions
 from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
 from fedsim.tabular.skipped_rows import warn_about_reading
 
+Entries = Sequence[tuple[str, dict[str, Any]]]
 FORWARD_PASSES_PER_STEP = 3.0
 """The cost of a training step in forward passes. The backward pass costs two."""
 
@@ -53,8 +55,12 @@ def read_availability_windows(
     Four arrays. The first three give each window's client ID, start time and end time (exclusive). The fourth gives
     each client's period, which is the time after which its windows repeat.
     """
-    entries = _read_device_entries(path, world, ids)
-    rows: list[tuple[int, float, float]] = []
+    return _convert_windows(path, _read_device_entries(path, world, ids))
+
+
+def _convert_windows(path: Path, entries: Entries) -> tuple[Ids, Vector, Vector, Vector]:
+    starts = []
+    ends = []
     lengths = np.ones(len(entries))
     problems = []
     for client, (name, device) in enumerate(entries):
@@ -66,18 +72,30 @@ def read_availability_windows(
             problems.append(f"entry {name!r}: each `active` time needs an `inactive` time that is not earlier")
         else:
             lengths[client] = finish[0]
-            # FedScale's windows include their end, and fedsim's do not.
-            rows += [(client, float(a), float(np.nextafter(b, np.inf))) for a, b in zip(start, end, strict=True)]
+            starts.append(start)
+            ends.append(end)
     _raise_device_file_errors(path, problems)
-    if not rows:
+    clients = np.repeat(np.arange(len(starts)), [len(start) for start in starts])
+    if not len(clients):
         raise ScenarioError(f"{path}: no device is ever available; the trace needs at least one availability window")
-    clients, starts, ends = zip(*rows, strict=True)
-    return np.array(clients, np.int64), np.array(starts), np.array(ends), lengths
+    # FedScale's windows include their end, and fedsim's do not.
+    return clients, np.concatenate(starts), np.nextafter(np.concatenate(ends), np.inf), lengths
 
 
 def read_log(path: Path, world: EnvironmentInfo | None, ids: ClientIds | None) -> DeviceLog:
-    """Read `client_behave_trace` as a log."""
-    devices, start, end, periods = read_availability_windows(path, world, ids)
+    """Read `client_behave_trace` as a log, unless this process has read the same content."""
+    content = hash_file(path)
+    if world is None:
+        return _build_log(path, content, None)
+    return _build_log(path, content, tuple(_choose_devices(path, _load_entries(path, content), world, ids)))
+
+
+@lru_cache(maxsize=8)
+def _build_log(path: Path, content: str, chosen: tuple[int, ...] | None) -> DeviceLog:
+    entries = _load_entries(path, content)
+    if chosen is not None:
+        entries = [entries[index] for index in chosen]
+    devices, start, end, periods = _convert_windows(path, entries)
     count = len(periods)
     last_s = float(periods.max())
     names = tuple(map(str, range(count)))
@@ -103,33 +121,35 @@ def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: Client
     return [steps, bandwidth, bandwidth.copy()]
 
 
-def _read_device_entries(
-    path: Path, world: EnvironmentInfo | None, ids: ClientIds | None
-) -> Sequence[tuple[str, dict[str, Any]]]:
+def _read_device_entries(path: Path, world: EnvironmentInfo | None, ids: ClientIds | None) -> Entries:
+    entries = _load_entries(path, hash_file(path))
+    return entries if world is None else [entries[index] for index in _choose_devices(path, entries, world, ids)]
+
+
+# A run has a file of availability and one of speeds.
+@lru_cache(maxsize=2)
+def _load_entries(path: Path, digest: str) -> Entries:
     try:
         content = load_safe_pickle(path.read_bytes())
     except Exception as error:
         raise ScenarioError(f"{path}: cannot be read as a device file of FedScale: {error}") from error
     if not isinstance(content, dict) or not content or not all(isinstance(entry, dict) for entry in content.values()):
         raise ScenarioError(f"{path}: is not a FedScale device file: expected a mapping with a mapping for each device")
-    devices = [
+    return [
         (decode_pickle_key(name), {decode_pickle_key(key): value for key, value in device.items()})
         for name, device in content.items()
     ]
-    if world is None:
-        return devices
-    return [devices[index] for index in _choose_devices(path, [str(name) for name, _ in devices], world, ids)]
 
 
-def _choose_devices(path: Path, keys: list[str], world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
+def _choose_devices(path: Path, entries: Entries, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
     """Return the entry of each client: the one with its name if all have one, and otherwise the entries in turn."""
     scope, members = get_file_scope(world)
     clients: list[int] = members.tolist()
-    in_turn = [client % len(keys) for client in clients]
+    in_turn = [client % len(entries) for client in clients]
     names = scope.client_names
     if names.names is None or ids == "positions":
         return in_turn
-    entry_of = {client: entry for entry, client in enumerate(names.find_by_name(keys))}
+    entry_of = {client: entry for entry, client in enumerate(names.find_by_name([str(key) for key, _ in entries]))}
     missing = [names.names[client] for client in clients if client not in entry_of]
     if missing and ids == "names":
         raise ScenarioError(f"{path}: has no entry for client {missing[0]}; add it, or set `client_ids: positions`")

@@ -20,7 +20,6 @@ from fedsim.data.reading.table_parsing import parse_table
 from fedsim.data.table import Table
 from fedsim.graphs.topology import EdgeList, list_edges
 from fedsim.participation.devices import build_process_and_clock
-from fedsim.participation.processes.trace import open_log
 from fedsim.participation.traces.nesting import find_traces
 from fedsim.scenario.checks.consistency import list_client_files
 from fedsim.scenario.checks.features import list_traces
@@ -42,11 +41,6 @@ def shifted_copies_by_days(scenario: Scenario) -> bool:
     """Return whether a trace had copies of its devices that a new run shifts by weeks."""
     is_random = any(trace.assign == "random" for trace in list_traces(scenario.effective_participation))
     return is_random and _reads_differently(scenario, _read_shifts, "shifts_copies_by_weeks")
-
-
-def ignored_dates_of_log(scenario: Scenario) -> bool:
-    """Return whether a trace took its times of day without their dates."""
-    return _reads_differently(scenario, _read_sessions, "joins_date_and_time")
 
 
 def misread_directed_edges(scenario: Scenario) -> bool:
@@ -176,11 +170,6 @@ def _read_client_files(scenario: Scenario) -> list[Any]:
 def _read_shifts(scenario: Scenario) -> list[Any]:
     process = scenario.effective_participation.process(_describe_world(scenario))
     return [one.trace.shifts_s for one in find_traces(process)]
-
-
-def _read_sessions(scenario: Scenario) -> list[Any]:
-    traces = list_traces(scenario.effective_participation)
-    return [open_log(trace, scenario.folder).sessions.start_s for trace in traces if trace.file is not None]
 
 
 def _read_split(scenario: Scenario) -> list[Any]:

@@ -25,7 +25,6 @@ from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.misread_inputs import (
     classified_masks,
     filled_gaps_with_one_median,
-    ignored_dates_of_log,
     left_maps_in_place,
     misread_client_files,
     misread_contact_times,
@@ -208,7 +207,6 @@ IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
     "counts_time_on_log": _ignored_waiting,
     "peers_stay_for_messages": _let_peers_leave_early,
     "shifts_copies_by_weeks": shifted_copies_by_days,
-    "joins_date_and_time": ignored_dates_of_log,
     "follows_sampling_design": _guessed_wrong_design,
     "counts_local_work": _ignored_unequal_work,
     "invites_within_groups": _invited_too_few,

@@ -1,17 +1,22 @@
 """Logs of sessions, changes and heartbeats, and how their devices and days are drawn."""
 
 import json
+import pickle
 from datetime import datetime, timedelta
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fedsim.cli import main
-from fedsim.core import EnvironmentInfo
+from fedsim.core import EnvironmentInfo, ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.participation import fedscale
 from fedsim.participation.departures import find_last_rounds
 from fedsim.participation.trace_fitting import sample_availability
 from fedsim.participation.traces import log
-from fedsim.scenario import from_dict
+from fedsim.scenario import from_dict, scenario_hash
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 DAY = 86_400
 BASE = {"name": "log", "rounds": 10, "model": {"name": "linear"}}
@@ -79,6 +84,9 @@ def test_three_shapes_in_any_order_give_the_cohorts_of_a_plain_loop(seed, replay
 
 POSITIONS = {"columns": {"time": 0, "state": 1, "client": 2}, "online": ["add"]}
 STATES = "client,start_s,end_s,state|0,0,20,online|0,20,40,offline|1,0,30,offline|1,30,40,online"
+APART = "Date,Time,User|2024-03-04,23:59:40,0|2024-03-05,00:00:10,1"
+ONE_DATE = "device,day,from,to|0,2024-03-04,08:00:00,|1,2024-03-04,08:00:30,08:00:40"
+SAMPLES = "device,time,state|1,0,1|" + "|".join(f"0,{10 * k},1" for k in range(99))
 DATED = "device,start,end|0,2024-03-04 08:00:00,2024-03-04 08:00:20|1,2024-03-04 08:00:20,2024-03-04 08:01:00"
 
 
@@ -104,6 +112,28 @@ DATED = "device,start,end|0,2024-03-04 08:00:00,2024-03-04 08:00:20|1,2024-03-04
         ("device,start,end,state|0,0,10,down|1,20,40,down", {"initially": "online"}, ".... xx..", "outage"),
         ("device,start,end|0,2024-01-01,9999-12-31", {}, "xxxx ....", "placeholder"),
         ("device,start,end|0,0,30", {"between": [0, 31]}, "xxx. ....", "between"),
+        ("device,start,duration|0,0,20|1,30,10", {}, "xx.. ...x", None),
+        ("device,time,duration|0,0,0:00:20|1,30,00:00:00:10", {}, "xx.. ...x", None),
+        ("device,start,duration|0,0,20000|1,30000,10000", {"time_unit": "ms"}, "xx.. ...x", None),
+        ("device,start,used_min|0,0,0.25|1,30,1", {"columns": {"duration": "used_min"}}, "xx.. ...x", None),
+        ("0,0,20|1,30,10", {"columns": {"client": 0, "start": 1, "duration": 2}}, "xx.. ...x", None),
+        ("device,start,duration|0,20,|1,0,40", {}, "..xx xxxx", "log ends: 1"),
+        ("device,start,end,duration|0,0,20,1|1,30,40,?!", {}, "xx.. ...x", None),
+        ("device,time,duration|0,0,1|1,30,1", {"timeout_s": 20}, "xx.. ...x", None),
+        ("device,time,state,duration|0,0,1,1|0,20,0,1|1,30,1,1|1,40,0,1", {}, "xx.. ...x", None),
+        ("device,start,end|0,,120|1,100,140", {}, "xx.. xxxx", "before the log: 1"),
+        ("device,start,end|0,,|1,100,110|1,130,140", {}, "xxxx x..x", "before the log: 1"),
+        ("device;start;end|" + "0;;20,5|" * 201 + "1;0,5;40,5", {}, "xx.. xxxx", "before the log: 201"),
+        ("device start  end|0 0 20|1   30 40", {"delimiter": " "}, "xx.. ...x", None),
+        ("device,start,end|0,0,20;|1,30,40;", {}, "xx.. ...x", None),
+        (APART, {"timeout_s": 20, "columns": {"time": ["Date", "Time"]}}, "xx.. ...x", None),
+        (APART, {"timeout_s": 20}, ".... xx..", "[Date, Time]"),
+        (APART, {"timeout_s": 20, "columns": {"time": "Date"}}, "xx.. ....", "[Date, Time]"),
+        (ONE_DATE, {"columns": {"start": ["day", "from"], "end": ["day", "to"]}}, "xxxx ...x", "log ends: 1"),
+        ("device,start,end|ann,0,40|Ann.,0,40", {"assign": "random"}, "xxxx xxxx", "'Ann.'"),
+        (SAMPLES, {}, "xxxx xxxx", "timeout_s: 30"),
+        (SAMPLES, {"timeout_s": 10}, "xxxx x...", None),
+        ("device,time,state|1,0,1|" + "|".join(f"0,{10 * k},{k % 2}" for k in range(99)), {}, ".x.x xxxx", None),
         (STATES, {}, "xxxx xxxx", "state"),
         (STATES, {"columns": {"state": "state"}}, "xx.. ...x", None),
         (STATES, {"columns": {"state": ""}}, "xxxx xxxx", None),
@@ -134,6 +164,13 @@ def test_reading(text, keys, expected, warning, replay, caplog):
         ("device,time|0,0|0,5", {}, "log.csv:1 timeout_s"),
         ("time,event,node|0,add,0|5,remove,0", POSITIONS, "log.csv:1 header"),
         ("device,start,end|0,45365.25,45365.5", {}, "log.csv:2 time_unit"),
+        ("device,start,duration|0,0,-1|0,0,12:30|0,,5", {}, "log.csv:2 log.csv:3 log.csv:4 duration"),
+        ("device,start,end|0,,", {}, "log.csv:2 start"),
+        ("device start end|0 0 20", {}, "delimiter"),
+        (APART, {"columns": {"time": ["Date", "Hour"]}}, "Hour columns.time"),
+        (APART + "|2024-03-05,,1", {"timeout_s": 5, "columns": {"time": ["Date", "Time"]}}, "log.csv:4"),
+        (DATED, {"columns": {"end": "end", "duration": "start"}}, "participation.columns"),
+        (DATED, {"encoding": "unknown"}, "encoding"),
         (DATED, {"timeout_s": 5}, "timeout_s"),
         (DATED, {"online": ["up"]}, "columns.state"),
         (DATED, {"columns": {"client": "van"}}, "columns.client"),
@@ -149,6 +186,93 @@ def test_bad_input(text, keys, words, describe, tmp_path, capsys):
     assert main(["validate", str(tmp_path / "s.yaml")]) == 2
     message = "".join(capsys.readouterr())
     assert [word for word in words.split() if word not in message] == []
+
+
+@pytest.mark.parametrize("shape", ["numbers", "zones", "durations", "parts"])
+def test_parquet_keeps_the_meaning_of_its_types(shape, replay, tmp_path):
+    start = pd.to_datetime(["2024-03-31 00:59:40", "2024-03-31 01:00:10"])
+    length = pd.to_timedelta([20, 10], unit="s")
+    columns = {
+        "numbers": {"start": [1.125, 31.125], "end": [21.125, 41.125], "online": True, "tags": [[1], []]},
+        "zones": {"start": start.tz_localize("UTC").tz_convert("CET"), "end": (start + length).tz_localize("UTC")},
+        "durations": {"start": start, "duration": length},
+        "parts": {"day": start.normalize(), "clock": start.time, "duration": [20, 10]},
+    }
+    pd.DataFrame(columns[shape]).rename_axis("device").to_parquet(tmp_path / "log.parquet")
+    keys = {"columns": {"start": ["day", "clock"]}} if shape == "parts" else {}
+    assert draw(replay("", file=str(tmp_path / "log.parquet"), **keys), 4) == ["xx..", "...x"]
+
+
+def test_a_folder_has_a_file_for_each_device(describe, replay, tmp_path):
+    folder = tmp_path / "logs"
+    folder.mkdir()
+    with pytest.raises(ScenarioError, match="without tables"):
+        replay("", file=str(folder))
+    for name, text in {"0.csv": "start,end\n0,20", "1.tsv": "end\tstart\n40\t30", "2.csv": "start,end"}.items():
+        (folder / name).write_text(text)
+    assert draw(replay("", 3, file=str(folder)), 4) == ["xx..", "...x", "...."]
+    before = scenario_hash(from_dict(describe("", 3, file=str(folder))))
+    (folder / "2.csv").write_text("start,end\n10,20")
+    assert draw(replay("", 3, file=str(folder)), 4)[2] == ".x.."
+    assert scenario_hash(from_dict(describe("", 3, file=str(folder)))) != before
+    for text, line in {"start,end\n10,20\n9,5": 3, "start,end\n1,2,3\n1,2": 2, "start,duration\n1,2": 1}.items():
+        (folder / "2.csv").write_text(text)
+        with pytest.raises(ScenarioError, match=f"2.csv:{line}"):
+            replay("", 3, file=str(folder))
+
+
+@pytest.mark.parametrize(
+    ("texts", "keys", "expected"),
+    [
+        (["time\n0\n10", "time\n30"], {}, "xx.. ...x"),
+        (["0\n10", "30"], {"columns": {"time": 0}}, "xx.. ...x"),
+        (["time,user\n0,1\n10,0", "time,user\n30,0"], {"columns": {"client": ""}}, "xx.. ...x"),
+        (["time,user\n0,1\n10,0", "time,user\n30,0"], {}, ".x.x x..."),
+    ],
+)
+def test_a_folder_of_heartbeats_warns_if_a_column_names_other_devices(texts, keys, expected, replay, tmp_path, caplog):
+    (tmp_path / "logs").mkdir()
+    for device, text in enumerate(texts):
+        (tmp_path / f"logs/{device}.csv").write_text(text)
+    assert draw(replay("", file=str(tmp_path / "logs"), timeout_s=10, **keys), 4) == expected.split()
+    assert ("columns.client" in caplog.text) == (expected != "xx.. ...x")
+
+
+def test_fedscales_file_is_read_once_for_each_content(replay, tmp_path):
+    caches = fedscale._load_entries, fedscale._build_log
+    for end in (5, 15):
+        before = [cache.cache_info().misses for cache in caches]
+        (tmp_path / "trace").write_bytes(pickle.dumps({0: {"active": [0], "inactive": [end], "finish_time": 40}}))
+        for seed in range(3):
+            process = replay("", 1, seed, file=str(tmp_path / "trace"), assign="random")
+            assert len(process.cohort(2)) == (end > 10)
+        assert [cache.cache_info().misses - 1 for cache in caches] == before
+
+
+def write_office(days, workdays=5):
+    return write_sessions(np.repeat(np.arange(days)[:, None] % 7 < workdays, 4, axis=1), DAY)
+
+
+def test_copies_keep_the_weekend_and_a_stored_run_keeps_its_shifts(describe, caplog):
+    scenario = from_dict(describe(write_office(24), 12, round_s=DAY, assign="random"))
+
+    def count_online():
+        return sample_availability(scenario.participation.process(EnvironmentInfo(1, 12)), 24).sum(axis=1).tolist()
+
+    assert count_online() == [12 if day % 7 < 5 else 0 for day in range(24)]
+    assert not caplog.text
+    with loading_saved_scenario(first_format=8):
+        assert count_online()[5] > 0
+    assert len(describe_numerical_fixes(scenario, 8)) == 1
+
+
+@pytest.mark.parametrize(
+    ("days", "workdays", "clients", "words"),
+    [(15, 5, 8, ["weekly"]), (15, 5, 4, []), (15, 7, 8, []), (24, 5, 13, ["coincide"]), (2, 7, 9, ["coincide"])],
+)
+def test_a_warning_says_if_copies_blur_the_week_or_coincide(days, workdays, clients, words, replay, caplog):
+    replay(write_office(days, workdays), clients, assign="random")
+    assert [word for word in ("weekly", "coincide") if word in caplog.text] == words
 
 
 def test_a_large_log_is_read_whole(replay):

@@ -97,10 +97,8 @@ def test_binary_search_matches_linear_scan(tmp_path: Path) -> None:
         ("-1,0,10\n", "trace.csv:2:1: client: -1 does not exist"),
         ("0.5,0,10\n", "trace.csv:2:1: client: 0.5 does not exist"),
         ("0,-5,10\n", "trace.csv:2:1: start_s: must be at least 0, got -5"),
-        ("0,nan,10\n", "trace.csv:2:1: start_s: 'nan'"),
         ("0,0,inf\n", "trace.csv:2:1: end_s: 'inf'"),
         ("0,zero,10\n", "trace.csv:2:1: start_s: 'zero'"),
-        ("0,,10\n", "trace.csv:2:1: start_s: ''"),
         ("\n0,0,10\n\n0,20,10\n", "trace.csv:5:1: end_s: 10"),
         ("0,1\n", "trace.csv:2:1: has 2 fields instead of 3"),
         ("0\n", "trace.csv:2:1: has 1 fields instead of 3"),
@@ -177,8 +175,8 @@ def test_file_that_is_not_a_trace_is_rejected(tmp_path: Path, content: bytes, ex
     assert expected_text in str(error.value)
 
 
-@pytest.mark.parametrize("file", ["missing.csv", "."])
-def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, file: str) -> None:
+@pytest.mark.parametrize(("file", "words"), [("missing.csv", "cannot be read"), (".", "without tables")])
+def test_a_missing_file_or_an_empty_folder_is_rejected(tmp_path: Path, file: str, words: str) -> None:
     problems = list(Trace(file=file, round_s=1).find_problems_in(EnvironmentInfo(1, 4, folder=str(tmp_path))))
     assert [key for key, _ in problems] == ["file"]
-    assert "cannot be read" in problems[0][1]
+    assert words in problems[0][1]

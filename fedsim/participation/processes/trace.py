@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -20,10 +20,11 @@ from fedsim.core.rng import create_generator
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import GroupEnvironment
 from fedsim.participation.plugin import CustomParticipationProcess
-from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit
+from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit, list_given_columns
 from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
 from fedsim.participation.traces.replay import Timetable
 from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
+from fedsim.tabular.folders import list_table_files
 from fedsim.tabular.numbers import DecimalMark
 from fedsim.tabular.skipped_rows import warn_about_reading
 
@@ -33,7 +34,9 @@ if TYPE_CHECKING:
 _TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "time_format", "between")
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
 """A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
-_LATER_KEYS = (*_LOG_KEYS, "pace")
+_DIALECT_KEYS = ("delimiter", "encoding", "sheet", "quoting")
+_LATER_KEYS = (*_LOG_KEYS, *_DIALECT_KEYS, "pace")
+_SHAPES = ({"time"}, {"start", "end"}, {"start", "duration"})
 _MAX_CHECKED_ROUNDS = 1_000_000
 """Runs with more rounds than this skip the check that at least one client is ever available."""
 
@@ -52,8 +55,8 @@ class Trace(Participation):
 
     kind: Literal["trace"] = "trace"
     file: InputPath | None = None
-    """The log: a table (CSV, Excel or JSON) or FedScale's trace file. The path is relative to the scenario file. See
-    [the guide](how-to/fleet-logs.md)."""
+    """The log: a table (CSV, Excel, JSON or Parquet), a folder with a table for each device, or FedScale's trace
+    file. The path is relative to the scenario file. See [the guide](how-to/fleet-logs.md)."""
     round_s: Annotated[float, Gt(0)]
     """The number of seconds in the trace from the start of one round to the start of the next."""
     offset_s: Annotated[float, Ge(0)] | Literal["random"] = 0.0
@@ -78,7 +81,7 @@ class Trace(Participation):
     timeout_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """The seconds for which a device is online after a heartbeat."""
     time_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
-    """The unit of times that are numbers. By default, they are seconds."""
+    """The unit of times and durations that are numbers. By default, they are seconds."""
     time_format: str | None = field(default=None, metadata=ADDED_LATER)
     """The format of dates, such as `"%d/%m/%Y %H:%M"`. It is needed only if they can be read in two ways."""
     between: Annotated[tuple[float | str, ...], Len(2, 2)] | None = field(default=None, metadata=ADDED_LATER)
@@ -91,21 +94,32 @@ class Trace(Participation):
     pace: Literal["fixed", "ready"] = field(default="fixed", metadata=ADDED_LATER)
     """With `fixed`, a round starts every `round_s` seconds. With `ready`, it starts at the next multiple of `round_s`
     at which the round before has ended and a client is online. See [the rules](reference/traces.md#simulated-time)."""
+    delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The character between cells, if it is not a comma, semicolon, tab or `|`. A space means any number of spaces."""
+    encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The text encoding, if it is not UTF-8, UTF-16 or cp1252."""
+    sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The sheet of an Excel workbook, if several have the log's columns."""
+    quoting: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether quotation marks enclose cells, as in CSV. By default, this is detected."""
 
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
         later = {one.name for one in fields(self) if one.name in _LATER_KEYS and one.metadata == ADDED_LATER}
         values = ((one, getattr(self, one.name)) for one in fields(self) if one.repr)
         shown = (
-            f"{one.name}={value!r}"
-            for one, value in values
-            if one.name not in later or (value and value != one.default)
+            f"{one.name}={value!r}" for one, value in values if one.name not in later or value not in (one.default, "")
         )
         return f"{type(self).__qualname__}({', '.join(shown)})"
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the file of `dataset`, so that a cluster's machines receive it."""
-        return {} if self.dataset is None else {"dataset": {"log": _locate(self, folder)}}
+        """Return the file of `dataset` or those of a folder, so that they are hashed and sent to a cluster."""
+        path = _locate(self, folder)
+        if self.dataset is not None:
+            return {"dataset": {"log": path}}
+        if self.file is not None and path.is_dir():
+            return {"file": {file.name: file for file in list_table_files(path)}}
+        return {}
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
         """Read the log and build its process. Raise ScenarioError with the line of each invalid row."""
@@ -150,23 +164,28 @@ class Trace(Participation):
         return process
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
+        from fedsim.tabular.decoding import is_text_encoding
+
+        if self.encoding is not None and not is_text_encoding(self.encoding):
+            yield "encoding", f"{self.encoding!r} is no text encoding; use a name such as cp1251 or shift_jis"
         if (self.file is None) == (self.dataset is None):
             yield "file", "give either the path of a log, or `dataset: phones`"
         if self.offset_s == "random" and not self.cycle:
             yield "cycle", "`offset_s: random` needs a trace that repeats; remove `cycle: false`"
         if self.assign == "random" and self.client_ids is not None:
             yield "client_ids", "`assign: random` ignores the devices' names; remove one of the two keys"
-        columns = asdict(self.columns or LogColumns())
-        given = {role: column for role, column in columns.items() if column not in (None, "")}
-        positions = {role for role, column in given.items() if isinstance(column, int)}
+        given = {role: own for role, own in list_given_columns(self.columns or LogColumns()).items() if own}
+        are_positions = {isinstance(column, int) for own in given.values() for column in own}
         if "time" in given and given.keys() & {"start", "end"}:
             yield "columns", "give either `time`, or `start` and `end`"
+        elif {"end", "duration"} <= given.keys():
+            yield "columns", "give either `end` or `duration`"
         elif len(set(given.values())) < len(given):
             yield "columns", "two roles have the same column; give each its own"
-        elif positions and positions != given.keys():
+        elif len(are_positions) > 1:
             yield "columns", "give only names, or only positions if the file has no header"
-        elif positions and positions - {"state"} not in ({"client", "time"}, {"client", "start", "end"}):
-            yield "columns", "a file without a header needs the positions of `client`, and `time` or `start` and `end`"
+        elif True in are_positions and not any(shape <= given.keys() for shape in _SHAPES):
+            yield "columns", "a file without a header needs the positions of `time`, or `start` and `end` or `duration`"
 
     def find_problems_in(self, world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for each error in the log."""
@@ -176,7 +195,7 @@ class Trace(Participation):
         except ScenarioError as error:
             for line in str(error).splitlines():
                 key, _, message = line.removeprefix("participation.").partition(": ")
-                if key in _LOG_KEYS:
+                if key in _LATER_KEYS:
                     yield key, message
                 else:
                     yield "dataset" if self.dataset else "file", line
@@ -221,7 +240,7 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         remedy = f"`fedsim data get {trace.dataset}` fetches it into {path.parent}"
         raise ScenarioError(f"participation.dataset: {trace.dataset} has not been downloaded; {remedy}")
     if fedscale.is_pickled(path):
-        for key in _TABLE_KEYS:
+        for key in (*_TABLE_KEYS, *_DIALECT_KEYS):
             if read_option(trace, key):
                 raise ScenarioError(f"participation.{key}: applies to a table, and not to FedScale's file; remove it")
         return fedscale.read_log(path, world, trace.client_ids)
@@ -233,6 +252,10 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         time_unit=trace.time_unit,
         time_format=trace.time_format,
         decimal=trace.decimal,
+        delimiter=trace.delimiter,
+        encoding=trace.encoding,
+        sheet=trace.sheet,
+        quoting=trace.quoting,
         may_be_plain=trace.offset_s != "random" and not any(read_option(trace, key) for key in _LOG_KEYS),
     )
     from fedsim.participation.traces.log import read_log

@@ -36,7 +36,8 @@ def match_devices(
             text = f"{example}, and no other device is a client; {_REMEDY}"
             raise ScenarioError([Problem(str(log.path), int(log.lines[first]), 1, "client", text)])
         counted = f"devices without data are left out: {len(unknown):,} of {len(owners):,}"
-        warn_about_reading(log.path, f"{counted}; in line {log.lines[first]}, the client {example}; {_REMEDY}")
+        where = f"in line {log.lines[first]}, " if log.lines[first] else ""
+        warn_about_reading(log.path, f"{counted}; {where}the client {example}; {_REMEDY}")
     warn_about_reading(log.path, match.warning)
     if isinstance(world, NamedGroupEnvironment):
         owners = np.where(owners == UNKNOWN, UNKNOWN, world.renumber(owners))

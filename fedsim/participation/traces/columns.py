@@ -4,46 +4,68 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
-from fedsim.participation.traces.options import LogFormat
-from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
+from fedsim.core import ScenarioError
+from fedsim.participation.traces.options import LogFormat, list_given_columns
+from fedsim.tabular.cells import SPACES_HINT, TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, is_comment_row
+from fedsim.tabular.parquet import is_parquet, read_parquet_cells
 
-Roles = dict[str, int]
+Roles = dict[str, tuple[int, ...]]
+"""The column of each role. Only a time can have several."""
 PLAIN_TABLE = {"client": "client", "start": "start_s", "end": "end_s"}
 USUAL_NAMES = {
     "client": ("client", "client_id", "device", "device_id", "node", "node_id", "host", "user", "user_id"),
     "start": ("start_s", "start", "start_time", "begin", "from"),
     "end": ("end_s", "end", "end_time", "stop", "stop_time", "to"),
+    "duration": ("duration_s", "duration"),
     "time": ("time_s", "time", "timestamp", "datetime", "ts"),
     "state": ("state", "status", "event", "online", "available"),
 }
-_SHAPES = "client, start and end (sessions), client, time and state (changes), or client and time (heartbeats)"
+_SHAPES = (
+    "client, start and end or duration (sessions), client, time and state (changes), or client and time (heartbeats)"
+)
 
 
-def read_columns(path: Path, format: LogFormat) -> tuple[TableCells, Roles]:
-    """Return a log's cells, and the column of each role. Raise ReadError if a role has none, or several."""
-    given = {role: column for role, column in asdict(format.columns).items() if column is not None}
-    rows = _read_first_rows(path)
-    if positions := {role: column for role, column in given.items() if isinstance(column, int)}:
-        return _read_without_header(path, rows, positions), positions
-    if format.may_be_plain and any(is_plain_header(row) for _, row in rows):
-        cells = read_cells(path, [*PLAIN_TABLE.values()])
-        found = {role: find_matching_columns(cells.names, name) for role, name in PLAIN_TABLE.items()}
+def read_columns(path: Path, format: LogFormat, *, needs_client: bool) -> tuple[TableCells, Roles]:
+    """Return a file's cells, and the columns of each role. Raise ReadError if one is missing or ambiguous."""
+    given = list_given_columns(format.columns)
+    dialect = TableFormatOptions(format.encoding, format.delimiter, format.sheet, quoting=format.quoting)
+    if positions := {role: tuple(map(int, own)) for role, own in given.items() if own and isinstance(own[0], int)}:
+        if needs_client and "client" not in positions:
+            raise ScenarioError("participation.columns: a file without a header needs the position of `client`")
+        if "duration" in positions and "time" in positions:
+            positions["start"] = positions.pop("time")
+        return _read_without_header(path, dialect, positions), positions
+    if is_parquet(path):
+        cells = read_parquet_cells(path)
     else:
-        matches = ((row, _match(row, given)) for _, row in rows)
-        headers = ([row[own[0]] for own in roles.values()] for row, roles in matches if all(roles.values()))
-        cells = read_cells(path, next(headers, [*PLAIN_TABLE.values()]), units=True)
-        found = _match(cells.names, given)
-    for role, indices in found.items():
-        if len(indices) != 1:
-            raise ReadError(path, _explain(cells, role, indices, given.get(role)), cells.header_line)
-    return cells, {role: indices[0] for role, indices in found.items()}
+        rows = [row for _, row in _read_first_rows(path, dialect) if len(row) > 1]
+        is_plain = format.may_be_plain and any(map(is_plain_header, rows))
+        header = None if is_plain else _find_header(rows, format, needs_client)
+        # R writes row names and spaces. Between commas, a further cell is more likely a decimal comma.
+        row_names = format.delimiter in (" ", "\t")
+        cells = read_cells(path, header or [*PLAIN_TABLE.values()], dialect, row_names=row_names, units=not is_plain)
+    found = _match(cells.names, format, needs_client)
+    for role, parts in found.items():
+        for indices, name in zip(parts, given.get(role) or [""] * len(parts), strict=True):
+            if len(indices) != 1:
+                raise ReadError(path, _explain(cells, role, indices, str(name)), cells.header_line)
+    return cells, {role: tuple(indices[0] for indices in parts) for role, parts in found.items()}
+
+
+def _find_header(rows: list[list[str]], format: LogFormat, needs_client: bool) -> list[str] | None:
+    """Return the names that have a role in the first row that has all roles."""
+    for row in rows:
+        candidates = [indices for parts in _match(row, format, needs_client).values() for indices in parts]
+        if all(candidates):
+            return [row[indices[0]] for indices in candidates]
+    return None
 
 
 def is_plain_header(names: Sequence[str]) -> bool:
@@ -57,15 +79,27 @@ def find_usual_columns(names: Sequence[str], role: str) -> list[int]:
     return own or [index for name in USUAL_NAMES[role] for index in find_matching_columns(names, name)]
 
 
-def _match(names: Sequence[str], given: dict[str, str]) -> dict[str, list[int]]:
-    """Return the candidates for each role of the likeliest shape."""
-    found = {role: find_matching_columns(names, name) for role, name in given.items() if name}
-    taken = {index for indices in found.values() for index in indices}
+def _match(names: Sequence[str], format: LogFormat, needs_client: bool) -> dict[str, list[list[int]]]:
+    """Return the candidates for each column of each role of the likeliest shape."""
+    if format.may_be_plain and is_plain_header(names):
+        return {role: [find_matching_columns(names, name)] for role, name in PLAIN_TABLE.items()}
+    given = list_given_columns(format.columns)
+    found = {role: [find_matching_columns(names, str(name)) for name in own] for role, own in given.items() if own}
+    taken = {index for parts in found.values() for indices in parts for index in indices}
     for role in USUAL_NAMES.keys() - found.keys():
-        found[role] = [index for index in find_usual_columns(names, role) if index not in taken]
-    has_sessions = given.keys() & {"start", "end"} or (found["start"] and found["end"]) or not found["time"]
-    roles = ["client", "start", "end"] if has_sessions and "time" not in given else ["client", "time"]
-    if given.get("state", found["state"]):
+        found[role] = [[index for index in find_usual_columns(names, role) if index not in taken]]
+    present = {role for role in found if given.get(role, found[role][0])}
+    has_sessions = given.keys() & {"start", "end"} or {"start", "end"} <= present or "time" not in present
+    roles = ["start", "end"] if has_sessions and "time" not in given else ["time"]
+    # Without a key, a duration counts only where the log has no meaning without it.
+    is_complete = "end" in present if "end" in roles else "state" in present or format.timeout_s
+    if given.get("duration") or ("duration" in present and not is_complete):
+        roles = ["start", "duration"]
+        if given.get("time") or "start" not in present:
+            found["start"] = found["time"]
+    if needs_client or "client" in present:
+        roles.insert(0, "client")
+    if "state" in present:
         roles.append("state")
     return {role: found[role] for role in roles}
 
@@ -75,28 +109,35 @@ def _explain(cells: TableCells, role: str, indices: list[int], name: str | None)
     if indices:
         names = " and ".join(repr(cells.names[index]) for index in indices)
         return f"the columns {names} could each be the {role}; name one in `columns.{role}`, or rename the others"
+    if len(cells.names) == 1 and " " in cells.names[0]:
+        return f"{header} has no column for the {role}{SPACES_HINT}"
     if name:
         return f"{header} has no column {name!r}; correct `columns.{role}`{cells.header_hint}"
     remedy = f"give the names, or without a header the positions, of {_SHAPES} in `columns`"
     return f"{header} has no column for the {role}; {remedy}{cells.header_hint}"
 
 
-def _read_first_rows(path: Path) -> list[tuple[str | None, list[str]]]:
+def _read_first_rows(path: Path, dialect: TableFormatOptions) -> list[tuple[str | None, list[str]]]:
     """Return the first rows under each possible delimiter, or of each sheet."""
     rows: list[tuple[str | None, list[str]]] = []
-    for candidate in list_table_format_candidates(path):
+    for candidate in list_table_format_candidates(path, dialect):
         # With a wrong delimiter, quotes may seem unbalanced.
         with suppress(ReadError):
             rows.extend((candidate.delimiter, row) for _, row in islice(candidate.records(), SAMPLE_ROWS))
-    return [(delimiter, row) for delimiter, row in rows if len(row) > 1]
+    return rows
 
 
-def _read_without_header(path: Path, rows: list[tuple[str | None, list[str]]], positions: Roles) -> TableCells:
-    last = max(positions.values())
+def _read_without_header(path: Path, dialect: TableFormatOptions, positions: Roles) -> TableCells:
+    if is_parquet(path):
+        raise ReadError(path, "names its columns, so give `columns` those names, and no positions")
+    rows = _read_first_rows(path, dialect)
+    # Under a wrong delimiter, every row has one cell.
+    rows = [(delimiter, row) for delimiter, row in rows if len(row) > 1] or rows
+    last = max(map(max, positions.values()))
     shapes = [(delimiter, len(row)) for delimiter, row in rows if len(row) > last and not is_comment_row(row, len(row))]
     if not shapes:
-        raise ReadError(path, f"has no column {last}; the positions in `columns` count from 0", 1)
+        raise ReadError(path, f"has no column {last}; the positions in `columns` count from 0{SPACES_HINT}", 1)
     # If a comma divides the rows as evenly as another delimiter does, it is a decimal mark.
     delimiter, width = max(shapes, key=lambda shape: (shapes.count(shape), shape[0] != ","))
     names = tuple(f"column {index}" for index in range(width))
-    return read_cells(path, names, TableFormatOptions(delimiter=delimiter, columns=names))
+    return read_cells(path, names, replace(dialect, delimiter=delimiter, columns=names))

@@ -14,9 +14,11 @@ from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import InputFile, hash_input_file
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
+from fedsim.participation.traces.doubts import describe_silence
 from fedsim.participation.traces.options import DAY_S, LogFormat
 from fedsim.participation.traces.rows import LogClock, LogRows, read_rows
 from fedsim.participation.traces.sessions import Sessions, pair_changes
+from fedsim.participation.traces.table import list_log_files
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.skipped_rows import warn_about_reading
 
@@ -29,7 +31,7 @@ class DeviceLog:
 
     Attributes
     ----------
-    names, lines : each device's name and first line, in the order of the names.
+    names, lines : each device's name and first line, in the order of the names. A folder's lines are 0.
     first_s, last_s : the span of the log. Under `initially: online`, sessions begin at minus infinity.
     observed_s : the last time in the file. Nobody knows when a session ended that reaches it.
     last_line : the line of that time.
@@ -50,14 +52,19 @@ class DeviceLog:
 
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
     """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
-    try:
-        content = hash_input_file(InputFile((), "", path)).sha256
-    except ScenarioError as error:
-        raise ReadError(path, str(error).rpartition(f"{path.name} ")[2]) from error
+    content = "".join(file.name + hash_file(file) for file in list_log_files(path))
     log, doubts = _read_log(path.absolute(), format, content, get_behaviors())
     for doubt in doubts:
         warn_about_reading(log.path, doubt)
     return log
+
+
+def hash_file(path: Path) -> str:
+    """Return the key under which a file's content is cached."""
+    try:
+        return hash_input_file(InputFile((), "", path)).sha256
+    except ScenarioError as error:
+        raise ReadError(path, str(error).rpartition(f"{path.name} ")[2]) from error
 
 
 @lru_cache(maxsize=16)
@@ -71,8 +78,8 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
     last_row = int(latest.argmax())
     observed_s = last_s = float(latest[last_row])
     if rows.clock.has_dates and last_s > _MAX_USUAL_SPAN_S:
-        first = f"{rows.clock.describe(0)} (line {rows.lines[start.argmin()]})"
-        last = f"{rows.clock.describe(last_s)} (line {rows.lines[last_row]})"
+        first = f"{rows.clock.describe(0)} ({rows.origins.describe(int(start.argmin()))})"
+        last = f"{rows.clock.describe(last_s)} ({rows.origins.describe(last_row)})"
         rows.doubts.append(f"the log spans {first} to {last}; if one is a placeholder, exclude it with `between`")
     if end is not None and format.starts_online and not is_online.any():
         remedy = "write an outage as two changes of state"
@@ -84,6 +91,8 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
         (devices, start, end), is_online = pair_changes(devices, start, is_online, last_s)
         if format.timeout_s:
             end = np.minimum(end, (start + format.timeout_s).round(6))
+        elif silence := describe_silence(rows.names, (devices, start, end), is_online):
+            rows.doubts.append(silence)
     end = np.where(is_online, end, start)
     if format.starts_online:
         first_rows = np.full(len(rows.names), last_s)
@@ -95,11 +104,12 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
     if not len(sessions.start_s):
         causes = "; ".join([*rows.doubts, "check `columns`, `online` and `initially`"])
         raise ReadError(path, f"no device is online for any time; {causes}")
-    lines = np.full(len(rows.names), rows.lines[-1])
-    np.minimum.at(lines, rows.devices, rows.lines)
+    row_lines = np.zeros_like(rows.devices) if path.is_dir() else rows.origins.lines
+    lines = np.full(len(rows.names), row_lines[-1])
+    np.minimum.at(lines, rows.devices, row_lines)
     first_s = float(rows.start.min())
     log = DeviceLog(
-        path, rows.names, lines, sessions, rows.clock, first_s, last_s, observed_s, int(rows.lines[last_row])
+        path, rows.names, lines, sessions, rows.clock, first_s, last_s, observed_s, int(row_lines[last_row])
     )
     return log, rows.doubts
 
@@ -117,5 +127,5 @@ def _close_sessions(rows: LogRows, end: Vector, last_s: float) -> Iterator[str]:
     }
     end[is_open] = np.where(is_last[is_open], last_s, rows.start[is_open])
     for kind, is_of_kind in kinds.items():
-        if len(lines := rows.lines[is_of_kind & rows.is_online]):
-            yield f"{kind}: {len(lines):,} (first in line {lines[0]})"
+        if len(found := np.flatnonzero(is_of_kind & rows.is_online)):
+            yield f"{kind}: {len(found):,} (first in {rows.origins.describe(found[0])})"

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from annotated_types import Ge
+from annotated_types import Ge, MinLen
 
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.tabular.numbers import DecimalMark
 
 Column = str | Annotated[int, Ge(0)]
+TimeColumns = Column | Annotated[tuple[Column, ...], MinLen(1)]
 State = str | bool | int
 TimeUnit = Literal["ms", "s", "min", "h", "d"]
 DAY_S = 86_400.0
@@ -22,15 +24,33 @@ class LogColumns:
     """The columns of a log: their names, or their positions from 0 if the file has no header."""
 
     client: Column | None = None
-    """The column that names the device."""
-    start: Column | None = None
-    """The time at which a session begins."""
-    end: Column | None = None
+    """The column that names the device. In a folder without one, or with `""`, each file's name does."""
+    start: TimeColumns | None = None
+    """The time at which a session begins. Like `end` and `time`, it may be a list such as `[date, time]`."""
+    end: TimeColumns | None = None
     """The time at which a session ends."""
-    time: Column | None = None
+    time: TimeColumns | None = None
     """The time of a change, a sample or a heartbeat."""
     state: Column | None = None
     """The column that says whether the device is online. With `""`, a column of a usual name is ignored."""
+    duration: Column | None = field(default=None, metadata=ADDED_LATER)
+    """The length of a session, in place of `end`: a number, or a time such as `1:30:00`."""
+
+    def __repr__(self) -> str:
+        # `fedsim flower-app` hashes this text, so a later key that is not set must not change it.
+        shown = (f"{role}={value!r}" for role, value in vars(self).items() if role != "duration" or value is not None)
+        return f"{type(self).__qualname__}({', '.join(shown)})"
+
+
+def list_given_columns(columns: LogColumns) -> dict[str, tuple[Column, ...]]:
+    """Return the columns of each role that has a key. The name "" gives none."""
+    given: dict[str, tuple[Column, ...]] = {}
+    for role, value in vars(columns).items():
+        if isinstance(value, tuple | list):
+            given[role] = tuple(value)
+        elif value is not None:
+            given[role] = () if value == "" else (value,)
+    return given
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,4 +64,8 @@ class LogFormat:
     time_unit: TimeUnit | None
     time_format: str | None
     decimal: DecimalMark | None
+    delimiter: str | None
+    encoding: str | None
+    sheet: str | None
+    quoting: bool | None
     may_be_plain: bool

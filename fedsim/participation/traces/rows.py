@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -15,12 +16,16 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.core.client_names import parse_whole_number
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
-from fedsim.participation.traces.columns import Roles, find_usual_columns, is_plain_header, read_columns
+from fedsim.participation.traces.columns import find_usual_columns, is_plain_header
+from fedsim.participation.traces.doubts import describe_similar_names, describe_unused_dates
+from fedsim.participation.traces.durations import parse_durations
 from fedsim.participation.traces.options import UNIT_S, LogFormat
-from fedsim.tabular.cells import TableCells
+from fedsim.participation.traces.table import LogTable, RowOrigins
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
+from fedsim.tabular.folders import name_client
 from fedsim.tabular.header import strip_and_normalize_unicode
-from fedsim.tabular.numbers import NumberParser, normalize_number_text
+from fedsim.tabular.numbers import normalize_number_text
+from fedsim.tabular.time_parts import join_time_columns
 
 ONLINE_WORDS = ("1", "true", "yes", "on", "online", "up", "available", "active", "connected", "connect", "present")
 OFFLINE_WORDS = (
@@ -73,24 +78,25 @@ class LogRows:
     start: Vector
     end: Vector | None
     is_online: Mask
-    lines: Ids
+    origins: RowOrigins
     clock: LogClock
     doubts: list[str]
 
 
 def read_rows(path: Path, format: LogFormat) -> LogRows:
     """Read a log's rows. Raise ScenarioError with the first few of those that are invalid."""
-    return _Reader(*read_columns(path, format), format).read()
+    return _Reader(LogTable(path, format), format).read()
 
 
 class _Reader:
-    def __init__(self, cells: TableCells, roles: Roles, format: LogFormat) -> None:
-        self.cells = cells
-        self.roles = roles
+    def __init__(self, table: LogTable, format: LogFormat) -> None:
+        self.table = table
+        self.roles = table.roles
+        self.origins = table.origins
         self.format = format
-        self.is_plain = format.may_be_plain and is_plain_header(cells.names)
+        self.is_plain = format.may_be_plain and is_plain_header(table.first.names)
         self.problems: list[Problem] = []
-        self.doubts = [doubt for doubt in (cells.skipped, cells.quote_warning) if doubt]
+        self.doubts = list(table.list_doubts())
 
     def read(self) -> LogRows:
         self._check_shape()
@@ -104,55 +110,96 @@ class _Reader:
         if end is not None:
             remedy = "correct or remove the row, or check `columns` and `time_format`"
             self._reject(end < start, "end", lambda cell: f"{cell} lies before the session's start; {remedy}")
-        raise_if_file_has_problems(self.cells.path, self.problems)
-        return LogRows(names, devices, start, end, is_online, self.cells.lines, clock, self.doubts)
+            self._fill_starts(start)
+        else:
+            role = "time" if "time" in self.roles else "start"
+            self._reject(np.isnan(start), role, lambda cell: f"{cell!r} is no time; fill it in, or remove the row")
+        if "duration" in self.roles:
+            end = (start + self._read_durations()).round(6)
+        raise_if_file_has_problems(self.table.path, self.problems)
+        return LogRows(names, devices, start, end, is_online, self.origins, clock, self.doubts)
+
+    def _fill_starts(self, start: Vector) -> None:
+        if len(rows := np.flatnonzero(np.isnan(start))):
+            start[rows] = 0.0
+            count = f"{len(rows):,} (first in {self.origins.describe(rows[0])})"
+            self.doubts.append(f"sessions without a start, which began before the log: {count}")
+
+    def _read_durations(self) -> Vector:
+        column = self.table.parse("duration")
+        seconds = parse_durations(column, self.format.time_unit)
+        is_wrong = (column.is_text & np.isnan(seconds)) | (seconds < 0) | np.isinf(seconds)
+        remedy = "write a number of at least 0, or hours:minutes:seconds"
+        self._reject(is_wrong, "duration", lambda cell: f"{cell!r} is no duration; {remedy}")
+        return seconds
 
     def _check_shape(self) -> None:
-        cells = self.cells
+        cells = self.table.first
         roles = self.roles
         format = self.format
         faults = {
-            "has no rows below its header": not len(cells.lines),
-            "has sessions, but `timeout_s` is for heartbeats; remove that key": "end" in roles and format.timeout_s,
+            "has no rows below its header": not len(self.origins.lines),
+            "has sessions, but `timeout_s` is for heartbeats; remove that key": "start" in roles and format.timeout_s,
             "has no column of states, which `online` needs; name it in `columns.state`": (
                 format.online and "state" not in roles
             ),
             "has neither ends nor states; set `timeout_s` if its rows are heartbeats, or else `columns`": (
-                not roles.keys() & {"end", "state"} and not format.timeout_s
+                not roles.keys() & {"start", "state"} and not format.timeout_s
             ),
         }
         for fault, holds in faults.items():
             if holds:
                 raise ReadError(cells.path, fault, cells.header_line)
         # A short row is fine if only ignored columns are missing.
-        width = len(cells.names)
-        needed = max(roles.values())
-        ragged = [row for row, count in cells.irregular.items() if not needed < count <= width]
-        self._reject_rows(ragged, "", lambda row: f"has {cells.irregular[row]} fields instead of {width}")
-        raise_if_file_has_problems(cells.path, self.problems)
+        ragged = {}
+        for file, end in zip(self.table.files, self.origins.ends.tolist(), strict=True):
+            width = len(file.cells.names)
+            needed = max(map(max, file.roles.values()))
+            for row, count in file.cells.irregular.items():
+                if not needed < count <= width:
+                    ragged[end - len(file.cells.lines) + row] = f"has {count} fields instead of {width}"
+        self._reject_rows(list(ragged), "", ragged.__getitem__)
+        raise_if_file_has_problems(self.table.path, self.problems)
+
+    def _read_devices_of_folder(self) -> tuple[list[str], Ids]:
+        files = self.origins.files
+        owners = np.repeat(np.arange(len(files)), np.diff(self.origins.ends, prepend=0))
+        if "client" not in self.roles:
+            return list(map(name_client, files)), owners
+        written, codes = self.table.get_cells("client").factorize()
+        if self.format.columns.client is None and not np.array_equal(codes, np.unique(owners, return_inverse=True)[1]):
+            name = self.table.get_name("client")
+            remedy = f'set `columns.client` to {name} to confirm, or to "" for a device in each file'
+            self.doubts.append(f"the column {name!r} names the devices, and the files do not; {remedy}")
+        return written, codes
 
     def _read_devices(self) -> tuple[tuple[str, ...], Ids]:
-        written, codes = self.cells.require_values(self.roles["client"]).factorize()
+        if self.table.is_folder:
+            written, codes = self._read_devices_of_folder()
+        else:
+            written, codes = self.table.get_cells("client").factorize()
         labels = list(map(strip_and_normalize_unicode, written))
         # A random deal must not depend on the order of the rows. Shorter names come first, so 2 precedes 10.
         names = tuple(sorted(sorted(set(labels)), key=len))
         positions = {name: position for position, name in enumerate(names)}
         devices = np.array([positions[label] for label in labels], np.int64)[codes]
-        if not names[0]:
+        if not names[0] and "client" in self.roles:
             self._reject(devices == 0, "client", lambda cell: "is empty; name the device, or remove the row")
+        if similar := describe_similar_names(names):
+            self.doubts.append(similar)
         return names, devices
 
     def _read_states(self) -> Mask:
         if "state" not in self.roles:
             if self.is_plain:
-                for index in find_usual_columns(self.cells.names, "state"):
-                    name = self.cells.names[index]
+                for index in find_usual_columns(self.table.first.names, "state"):
+                    name = self.table.first.names[index]
                     remedy = f"set `columns: {{state: {name}}}` to use it"
                     self.doubts.append(
                         f"the column {name} is ignored, so every row of the trace means online; {remedy}"
                     )
-            return np.ones(len(self.cells.lines), bool)
-        written, codes = self.cells.require_values(self.roles["state"]).factorize()
+            return np.ones(len(self.origins.lines), bool)
+        written, codes = self.table.get_cells("state").factorize()
         states = list(map(_fold_state, written))
         listing = ", ".join(repr(state.strip()[:40]) for state in written[:8])
         if len(written) > 8:
@@ -171,50 +218,72 @@ class _Reader:
     def _read_times(self, devices: Ids) -> tuple[list[Vector], LogClock]:
         import pyarrow
 
-        from fedsim.tabular.times import NUMBER, TimeError, parse_times
+        from fedsim.tabular.times import NUMBER, CycleError, TimeError, parse_times
 
-        cells = self.cells
-        format = self.format
+        table = self.table
+        origins = self.origins
         roles = [role for role in ("time", "start", "end") if role in self.roles]
-        indices = [self.roles[role] for role in roles]
-        numbers = self._parse_numbers(indices)
-        has_unit = format.time_unit or self.is_plain or cells.names[indices[0]].endswith("_s")
-        # As one column, the starts and the ends share a format.
-        chunks = [chunk for index in indices for chunk in cells.require_values(index).to_arrow().chunks]
+        numbers = self._parse_numbers(roles)
+        has_unit = self.format.time_unit or self.is_plain or table.get_name(roles[0]).endswith("_s")
+        texts, formats = zip(*map(self._join_parts, roles), strict=True)
         try:
+            # As one column, the starts and the ends share a format.
             times = parse_times(
-                pyarrow.chunked_array(chunks),
-                format.time_format or (NUMBER if has_unit and numbers is not None else None),
-                describe_row=lambda row: f"line {cells.lines[row % len(devices)]}",
+                pyarrow.chunked_array([chunk for cells in texts for chunk in cells.chunks]),
+                formats[0] or (NUMBER if has_unit and numbers is not None else None),
+                describe_row=lambda row: origins.describe(row % len(devices)),
                 owners=np.concatenate([devices, ~devices][: len(roles)], dtype=np.int32),
                 allow_blank=True,
                 numbers=numbers,
             )
         except TimeError as error:
             column, row = divmod(error.row or 0, len(devices))
-            hint = ""
-            if cells.lines[row] == cells.header_line:
-                hint = "; if that row is a header, give `columns` its names"
-            problem = Problem(str(cells.path), int(cells.lines[row]), 1, cells.names[indices[column]], f"{error}{hint}")
+            message = str(error)
+            if origins.lines[row] == table.first.header_line:
+                message += "; if that row is a header, give `columns` its names"
+            if isinstance(error, CycleError) and (hint := describe_unused_dates(table, roles[0], None)):
+                message += f"; {hint}"
+            problem = origins.build_problem(row, table.get_name(roles[column]), message)
             raise ScenarioError([*self.problems, problem]) from None
-        if times.warning:
-            self.doubts.append(times.warning)
+        first = float(np.fmin.reduce(times.values))
+        if np.isnan(first):
+            raise ScenarioError(
+                [origins.build_problem(0, table.get_name(roles[0]), "no row has a time; check `columns`")]
+            )
+        self.doubts.extend(filter(None, (times.warning, describe_unused_dates(table, roles[0], times))))
         columns = np.split(times.values, len(roles))
-        self._reject(np.isnan(columns[0]), roles[0], lambda cell: f"{cell!r} is no time; fill it in, or remove the row")
-        clock = self._choose_clock(float(np.fmin.reduce(columns[0])), has_dates=times.are_dates)
+        clock = self._choose_clock(first, has_dates=times.are_dates)
         if not (has_unit or times.are_dates) and _are_serial_dates(columns[0]):
             text = f"times such as {clock.origin:.10g} may be a spreadsheet's dates; set `time_unit: d`, or `s`"
-            raise ReadError(cells.path, text, int(cells.lines[0]))
+            raise ScenarioError([origins.build_problem(0, "", text)])
         return [clock.to_seconds(column) for column in columns], clock
 
-    def _parse_numbers(self, indices: list[int]) -> Vector | None:
-        """Return the columns as numbers with the file's decimal mark, unless they begin with dates."""
-        sample = self.cells.columns[indices[0]].head(_SAMPLE_ROWS).tolist()
-        numbers = {normalize_number_text(cell, "point") or normalize_number_text(cell, "comma") for cell in sample}
-        if numbers <= {None, "nan"}:
+    def _join_parts(self, role: str) -> tuple[Any, str | None]:
+        """Return a role's times as an array of pyarrow, and their format if it is known."""
+        import pyarrow.compute as pc
+
+        indices = self.roles[role]
+        if len(indices) == 1:
+            return self.table.get_cells(role).to_arrow(), self.format.time_format
+        parts = [self.table.parse(role, part) for part in range(len(indices))]
+        cells, format = join_time_columns(parts, self.format.time_format)
+        # A session may lack its end, although it has the date that its start and its end share.
+        shared = set(self.roles.get("start", ())) & set(self.roles.get("end", ()))
+        own = [part for part, index in zip(parts, indices, strict=True) if index not in shared] or parts
+        is_blank = np.all([np.isnan(part.values) & ~part.is_text for part in own], axis=0)
+        return pc.if_else(is_blank, "", cells), format
+
+    def _parse_numbers(self, roles: list[str]) -> Vector | None:
+        """Return the times as numbers with the file's decimal mark, unless they begin with dates."""
+        if any(len(self.roles[role]) > 1 for role in roles):
             return None
-        parser = NumberParser(self.cells, self.format.decimal, [self.roles["client"]])
-        return np.concatenate([parser.parse(index).values for index in indices])
+        sample = self.table.get_cells(roles[0]).head(_SAMPLE_ROWS).tolist()
+        numbers = {normalize_number_text(cell, "point") or normalize_number_text(cell, "comma") for cell in sample}
+        if None in numbers and numbers <= {None, "nan"}:
+            return None
+        # A log may begin with many sessions without a start.
+        values = np.concatenate([self.table.parse(role).values for role in roles])
+        return None if np.isnan(values).all() else values
 
     def _choose_clock(self, first: float, *, has_dates: bool) -> LogClock:
         unit = self.format.time_unit
@@ -224,25 +293,22 @@ class _Reader:
             self.doubts.append(f"times such as {first:.0f} are read as seconds; set `time_unit: ms`, or `s` to confirm")
         if self.is_plain:
             return LogClock(is_plain=True)
-        return LogClock(first, UNIT_S[unit or "s"], has_plain_header=is_plain_header(self.cells.names))
+        return LogClock(first, UNIT_S[unit or "s"], has_plain_header=is_plain_header(self.table.first.names))
 
     def _reject(self, is_wrong: Mask, role: str, explain: Callable[[str], str]) -> None:
-        index = self.roles[role]
-        column = self.cells.columns[index]
+        column = self.table.get_cells(role)
         rows = np.flatnonzero(is_wrong).tolist()
-        self._reject_rows(rows, self.cells.names[index], lambda row: explain(column.take([row])[0].strip()[:40]))
+        self._reject_rows(rows, self.table.get_name(role), lambda row: explain(column.take([row])[0].strip()[:40]))
 
     def _reject_rows(self, rows: Sequence[int], key: str, explain: Callable[[int], str]) -> None:
-        path = str(self.cells.path)
-        lines = self.cells.lines
-        self.problems += [Problem(path, int(lines[row]), 1, key, explain(row)) for row in rows[:_NAMED_ROWS]]
+        self.problems += [self.origins.build_problem(row, key, explain(row)) for row in rows[:_NAMED_ROWS]]
         if rest := rows[_NAMED_ROWS:]:
-            self.problems.append(Problem(path, int(lines[rest[0]]), 1, "", f"... and {len(rest):,} more"))
+            self.problems.append(self.origins.build_problem(rest[0], "", f"... and {len(rest):,} more"))
 
 
 def _are_serial_dates(times: Vector) -> bool:
     """Return whether the times look like days since 1900, with a time of day, between the years 2000 and 2050."""
-    return bool(times.min() > 36_526 and times.max() < 54_789 and (times % 1).any())
+    return bool(np.fmin.reduce(times) > 36_526 and np.fmax.reduce(times) < 54_789 and (times % 1 > 0).any())
 
 
 def _fold_state(state: str) -> str:
