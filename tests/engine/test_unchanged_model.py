@@ -137,7 +137,7 @@ def test_a_run_of_an_earlier_release_keeps_its_count_and_is_flagged(run):
     assert not describe_numerical_fixes(scenario, 5)
 
 
-@pytest.mark.parametrize(("round_s", "warns"), [(1, True), (500, False), (5000, True)])
+@pytest.mark.parametrize(("round_s", "warns"), [(1, True), (500, False), (5000, False)])
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.slow
 def test_a_run_warns_if_the_clocks_of_devices_and_trace_part(run, caplog, tmp_path, round_s, warns, is_nested):

@@ -23,7 +23,7 @@ from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
-from fedsim.analysis.results.x_axis import locate_rounds
+from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import get_subject, is_held_out_score
@@ -150,6 +150,18 @@ def _same_days(results: Results, label: str, metric: str) -> Iterator[str]:
         yield "each run covers the whole stretch of the log, so the intervals hold only for that stretch"
 
 
+def _own_pace(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values() if metric == GENERAL and len(results.groups) > 1 else ():
+        if run.get_summary_section(TIME_AXIS).get("pace") == "ready":
+            yield "under `pace: ready`, each method keeps its own pace on the log, and may meet different clients"
+
+
+def _simulated_time(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values() if metric == TIME_AXIS else ():
+        if reason := results.runs.find_doubts(metric).get(run.row.run):
+            yield f"the simulated time is unreliable: {reason}"
+
+
 def _limits_of_tuning(results: Results, label: str, metric: str) -> Iterator[str]:
     if metric == GENERAL and (preparation := results.methods[label].preparation):
         yield from (text.removesuffix(".") for text in preparation.caveats)
@@ -236,6 +248,8 @@ CAVEATS = (
     _naive_forecast,
     _unequal_conditions,
     _same_days,
+    _own_pace,
+    _simulated_time,
     _collapsed_seeds,
     _own_models,
     _unevaluated_clients,

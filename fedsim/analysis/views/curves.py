@@ -28,7 +28,7 @@ from fedsim.analysis.results.run_set import (
     shorten_key,
 )
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
-from fedsim.analysis.results.x_axis import get_metric_for_axis, locate_rounds
+from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
@@ -134,6 +134,8 @@ class MetricCurvesFigure:
     @cached_property
     def _x_options(self) -> AxisOptions:
         if self._x_key is None:
+            if self.config.xlabel is None and list_time_caveats(self.runs, self.config.x):
+                return AxisOptions(self.runs.get_title(self.config.x), self.config.xlim)
             return AxisOptions(self.config.xlabel, self.config.xlim)
         groups = self.runs.group_all([self._x_key])
         values = [
@@ -211,6 +213,7 @@ class MetricCurvesFigure:
             averaged = averaged.removeprefix("as the ")
         notes = self._describe_stand_ins(metric, {label for subplot in subplots for label in subplot.curves})
         places = (((*at, x), results) for at, by_x in self._results.items() for x, results in by_x.items())
+        notes += list_time_caveats(self.runs, self.config.x)
         notes += list_chart_caveats({", ".join(filter(None, at)): results for at, results in places}, metric)
         return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
 

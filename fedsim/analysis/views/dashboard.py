@@ -15,7 +15,7 @@ from fedsim.analysis.results.facts import explain_zero_gap
 from fedsim.analysis.results.outlines import LONG_RUN, POINTS, read_moving_average, read_outlines
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.variance import PROBED_VARIANCE, WINDOW, is_estimate
-from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, locate_rounds
+from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, list_time_caveats, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot
 from fedsim.metrics import measured
 from fedsim.metrics.catalog import MetricCatalog
@@ -122,6 +122,10 @@ class Drawing:
         if metric.startswith(("test_", "latest_test_")) and any(run.get_value("validation") for run in runs.runs):
             notes = ("validation: held-out training data take the place of the test set", *notes)
         window = self._choose_window(runs, declaration)
+        x_title, (axis,) = AXES[self.x]
+        if caveats := list_time_caveats(runs, axis):
+            x_title = runs.get_title(axis)
+            notes = (*notes, *caveats)
         is_norm = _is_norm(metric, declaration)
         gap = [note for note in explain_zero_gap(metric, curves) if note not in "".join(notes)]
         return MetricSubplot(
@@ -130,7 +134,7 @@ class Drawing:
             metric,
             styles=styles,
             in_percent=declaration.most == 1,
-            x=AxisOptions(AXES[self.x][0]),
+            x=AxisOptions(x_title),
             y=AxisOptions(is_log=is_norm and any((curve.mean > 0).any() for curve in curves.values())),
             averaged=f"{window:,}-round mean" if window > 1 else "",
             notes=(*notes, *gap),

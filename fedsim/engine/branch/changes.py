@@ -15,6 +15,7 @@ from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.selector import Selector, get_adaptive_selector
 from fedsim.scenario import STUDY_SECTIONS, Scenario, to_mapping
+from fedsim.scenario.checks.features import has_ready_pace
 from fedsim.scenario.checks.idle_options import explain_idle_option
 from fedsim.scenario.checks.needs import walk_availability
 from fedsim.strategies.clusters.clustered import Clustered
@@ -123,6 +124,8 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
         return "the residuals of uplink.feedback would need rescaling, unless the parent has `memory.of: update`"
     if kind == "availability" and any(map(_selects_ahead, (parent, branch))):
         return "a selector that is not adaptive plans all cohorts from round 1"
+    if kind == "availability" and any(has_ready_pace(one.effective_participation) for one in (parent, branch)):
+        return "under `pace: ready`, the checkpoint's position in the log holds only for the parent's fleet and pace"
     has_selector = get_adaptive_selector(parent.participation) is not None
     if key.startswith("participation.select") and has_selector and not change.is_numeric:
         return "the checkpoint holds the state of the parent's selector"

@@ -71,7 +71,8 @@ from fedsim.participation.message_account import MessageAccount
 from fedsim.participation.named_groups import apply_group_lengths
 from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.simulator import ParticipationSimulator
-from fedsim.participation.traces.nesting import choose_ranking, list_dropout_traces
+from fedsim.participation.traces.nesting import choose_ranking, find_traces, list_dropout_traces
+from fedsim.participation.traces.pace import find_round_length
 from fedsim.pipeline.hook_list import HookList
 from fedsim.privacy.ledger import Ledger
 from fedsim.run_folder.formats.branch import BranchPoint
@@ -583,6 +584,7 @@ class Experiment:
         scenario = self.scenario
         state, diagnostics = self.compute_initial_rule_metrics()
         mean = (scenario.strategy.rule or scenario.strategy).get_stored_update_mean(state)
+        keeps_log_time = scenario.buffered_server is None and self.behaviors.counts_time_on_log
         conditions: dict[Fact, bool] = {
             **measurement.read_facts(scenario),
             "server": self.gossip_settings is None,
@@ -593,6 +595,7 @@ class Experiment:
             "controls": scenario.memory.audit is not None and self._has_control_variates(),
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
+            "trace": keeps_log_time and any(find_traces(self.process)),
             "dropouts": bool(list_dropout_traces(self.process)),
             "lora": self.lora_adapters is not None and bool(self.lora_adapters.layer_names),
             "selection": self.availability is not None,
@@ -606,7 +609,8 @@ class Experiment:
             test_metrics += [LATEST + name for name in test_metrics]
         per_client = () if self.client_evaluation is None else self.client_evaluation.metric_names
         facts = frozenset(fact for fact, holds in conditions.items() if holds)
-        return facts, (*diagnostics.values, *test_metrics, *per_client)
+        time = ["virtual_s"] if keeps_log_time and find_round_length(self.process) else []
+        return facts, (*diagnostics.values, *time, *test_metrics, *per_client)
 
     def _follows_gossip_shares(self) -> bool:
         from fedsim.strategies.peers.shares import explain_missing_shares

@@ -10,10 +10,11 @@ from fedsim.clients.hooks.paused_factors import FillPausedFactors
 from fedsim.core import ParticipationProcess
 from fedsim.core.contracts import Ids
 from fedsim.core.update_age import read_max_update_age
-from fedsim.participation.selector import get_adaptive_selector
+from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.pipeline.hook_list import HookList
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario import Scenario
+from fedsim.scenario.checks.features import has_ready_pace
 
 
 def choose_max_update_age(scenario: Scenario, hooks: HookList) -> int | None:
@@ -36,6 +37,9 @@ def count_recent_clients(scenario: Scenario, process: ParticipationProcess, wind
         return min(limit, window * (server.buffer or 1))
     if (selector := get_adaptive_selector(scenario.participation)) is not None:
         return min(limit, window * (selector.size or limit))
+    if has_ready_pace(scenario.effective_participation):
+        select = scenario.effective_participation.select
+        return min(limit, window * select.size) if isinstance(select, Selection) else limit
     cohorts: deque[Ids] = deque()
     counts = np.zeros(limit, np.int64)
     most = 0

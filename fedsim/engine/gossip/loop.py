@@ -81,6 +81,8 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     def __post_init__(self) -> None:
         self.strategy.limit_steps = self.environment.limit_steps
+        if self.experiment.behaviors.peers_stay_for_messages:
+            self.environment.peer_message_bytes = self._sizes.usual
         # The checkpoints of a stored run hold all mail, and must still verify.
         if self.strategy.rule.asynchronous is not None and self.experiment.behaviors.drops_undeliverable_models:
             self.strategy.last_rounds = find_last_rounds(self.experiment.process)
@@ -203,6 +205,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             values |= self.plugin_metrics.drop_replaced({ISOLATED_FRACTION: isolated})
         if attendance.arrivals is not None:
             values["virtual_s"] = progress.virtual_s
+            self.simulated_s = seconds
         if values.get("num_degenerate"):
             text = "variance correction was skipped for averages with zero variance (such as the mean of A and -A)"
             self.emit(Notice(run=self.run_id, round=round, kind="degenerate", text=text))

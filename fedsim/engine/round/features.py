@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from fedsim.core.update_age import read_max_update_age
 from fedsim.engine.round.averaging import AverageModels
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.clock_drift import ClockDrift
 from fedsim.engine.round.departed_clients import WarnOfDepartedClients
 from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, RecordScalars, ReportStaleness
 from fedsim.engine.round.early_stopping import StopConditions
@@ -15,6 +14,7 @@ from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.forgotten_updates import CheckUpdateAges
 from fedsim.engine.round.groups import ReportGroups
 from fedsim.engine.round.limits import ReportLimits
+from fedsim.engine.round.log_time import KeepLogTime
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.privacy import PrivacyAccount
@@ -31,6 +31,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     """Yield the features in the order in which they run. Those that read metrics follow those that add them."""
     experiment = loop.experiment
     scenario = loop.experiment.scenario
+    if scenario.buffered_server is None and experiment.behaviors.counts_time_on_log:
+        yield KeepLogTime(loop)
     if isinstance(loop, ServerLoop):
         if scenario.server.average_rounds is not None:
             yield AverageModels(loop, scenario.server.average_rounds)
@@ -56,7 +58,6 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     yield PauseReporter(loop)
     yield WarnOfUnusedClients(loop)
     yield ReportLimits(loop)
-    yield ClockDrift.create(scenario)
     if experiment.privacy_ledger is not None:
         yield PrivacyAccount(loop, experiment.privacy_ledger)
     if metrics:

@@ -10,6 +10,7 @@ from fedsim.core import EvaluationHook, Examples, ServerContext
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.measured.time import VIRTUAL_WORK_S
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
@@ -17,7 +18,7 @@ from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 T = TypeVar("T")
 
 RULE = "the strategy"
-REPLACEABLE = frozenset({SAMPLING_VARIANCE, ISOLATED_FRACTION})
+REPLACEABLE = frozenset({VIRTUAL_WORK_S, SAMPLING_VARIANCE, ISOLATED_FRACTION})
 """The metrics that runs gained after users could return their own. A user's metric of that name wins."""
 REPLACED = "replaced_metrics"
 """The key in a loop's latest results of those that the user's code has returned."""

@@ -32,6 +32,7 @@ from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, from_dict, slugify
 from fedsim.scenario.checks.features import has_dropouts
+from fedsim.scenario.checks.pace import reject_ready_pace
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
@@ -61,6 +62,7 @@ def parse_participation(participation: str, num_nodes: int, seed: int) -> tuple[
     }
     scenario = from_dict(base, [f"participation={participation}"], folder=".")
     reject_adaptive_selector(scenario.participation)
+    reject_ready_pace(scenario.participation, "a Flower app")
     if has_dropouts(scenario.participation):
         raise ScenarioError("participation.dropouts: the app's own server decides who replies; remove this key")
     return scenario, scenario.participation.process(EnvironmentInfo(seed, num_nodes, folder="."))
