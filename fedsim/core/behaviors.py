@@ -285,6 +285,9 @@ class Behaviors:
         "0.8", "The C library takes embeddings, recurrent layers and one-dimensional convolutions."
     )
     native_small_models: bool = since("0.9", "The C library trains a small model if no local step needs Python.")
+    skips_padding: bool = since(
+        "0.10", "A pretrained text model runs a batch in parts of similar length, which have their own dropout masks."
+    )
     has_one_node_on_one_gpu: bool = since("0.8", "On one GPU, the default of `engine.nodes` is 1 instead of 4.")
     restores_moved_weights: bool = corrected_in(
         "0.8",
