@@ -15,7 +15,14 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_band_at
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import Paired
-from fedsim.analysis.results.x_axis import BYTES_UP, TIME_AXIS, TRAFFIC_METRICS, UPDATES_AXIS, locate_rounds
+from fedsim.analysis.results.x_axis import (
+    BYTES_UP,
+    TIME_AXIS,
+    TRAFFIC_METRICS,
+    UPDATES_AXIS,
+    list_time_caveats,
+    locate_rounds,
+)
 from fedsim.analysis.views.chart import Chart, MetricSubplot
 from fedsim.analysis.views.table import Table, build_paired_table
 from fedsim.metrics.catalog import MetricCatalog
@@ -41,12 +48,19 @@ class TrainingBudgetCurves:
     metric : the metric on the y axis.
     axis : `virtual_s` or `client_updates`.
     runs : by label and seed, the budget that was spent at each evaluation, and the metric's value there.
+    caveats : why the axis is unreliable, if it is.
     """
 
     metric: str
     axis: str
     runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
     catalog: MetricCatalog = field(default_factory=MetricCatalog, compare=False, repr=False)
+    caveats: tuple[str, ...] = ()
+
+    @property
+    def _axis_label(self) -> str:
+        label = AXIS_LABELS[self.axis]
+        return f"{label} (unreliable)" if self.caveats else label
 
     @property
     def max_budget_reached_by_all_runs(self) -> float:
@@ -59,11 +73,12 @@ class TrainingBudgetCurves:
             label: self._average_over_seeds(list(seeds.values()), band) for label, seeds in self.runs.items() if seeds
         }
         return MetricSubplot(
-            f"{self.catalog.get_title(self.metric)} over {AXIS_LABELS[self.axis]}",
+            f"{self.catalog.get_title(self.metric)} over {self._axis_label}",
             curves,
             self.metric,
             target,
             self.axis,
+            notes=self.caveats,
         )
 
     def _average_over_seeds(self, runs: list[tuple[Vector, Vector]], kind: str) -> ConfidenceBand:
@@ -76,7 +91,7 @@ class TrainingBudgetCurves:
         budget = self.max_budget_reached_by_all_runs
         name = self.catalog.get_title(self.metric)
         direction = describe_if_higher_or_lower_is_better(self.metric, self.catalog.define(self.metric))
-        title = f"{name} after {budget:,.6g} {AXIS_LABELS[self.axis]} (interpolated{direction})"
+        title = f"{name} after {budget:,.6g} {self._axis_label} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_cost_to_target(self, baseline: str, target: float) -> Table:
@@ -88,15 +103,14 @@ class TrainingBudgetCurves:
             return float(reached[0]) if len(reached) else nan
 
         goal = f"{self.catalog.get_title(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
-        return self._tabulate(
-            f"{AXIS_LABELS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost
-        )
+        return self._tabulate(f"{self._axis_label} until {goal} (over the seeds that reach it)", baseline, find_cost)
 
     def _tabulate(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> Table:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
         values = {label: {seed: measure(*runs[seed]) for seed in sorted(runs)} for label, runs in self.runs.items()}
         shown = ("seeds", "difference", "p (Holm)")
-        return build_paired_table(title, Paired(values, baseline), {}, shown, seeds=len(seeds))
+        table = build_paired_table(title, Paired(values, baseline), {}, shown, seeds=len(seeds))
+        return replace(table, notes=(*table.notes, *(f"{text[0].upper()}{text[1:]}." for text in self.caveats)))
 
 
 def build_budget_curves(metric: str, results: Results) -> list[TrainingBudgetCurves]:
@@ -110,7 +124,8 @@ def build_budget_curves(metric: str, results: Results) -> list[TrainingBudgetCur
                 if np.isnan(seeds[seed][0]).all():
                     return []
         if any(runs.values()):
-            curves.append(TrainingBudgetCurves(metric, axis, runs, results.runs.catalog))
+            caveats = list_time_caveats(results.runs, axis)
+            curves.append(TrainingBudgetCurves(metric, axis, runs, results.runs.catalog, caveats))
     return curves
 
 
