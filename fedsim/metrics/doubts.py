@@ -72,7 +72,9 @@ def is_held_out_score(metric: str) -> bool:
     [True, True, False]
     """
     return bool(
-        re.match(r"(test|latest|personal)_|client_\w+_(mean|min|max|p\d+)$|(?!train)\w+_(accuracy|loss)", metric)
+        re.match(
+            r"(test|latest|personal)_|client_\w+_(mean|min|max|held_out|p\d+)$|(?!train)\w+_(accuracy|loss)", metric
+        )
     )
 
 

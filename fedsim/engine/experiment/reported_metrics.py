@@ -5,6 +5,7 @@ from __future__ import annotations
 from fedsim.engine.experiment.components import Experiment
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import FACTS
+from fedsim.metrics.missing_tenths import explain_unevaluated_tenth
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario.plugins import build_run_catalog, find_plugins
 from fedsim.server.probe import OWN_STRATEGY_TAG, select_probed_rules
@@ -24,6 +25,9 @@ def explain_missing_metric(experiment: Experiment, name: str) -> str | None:
         return None
     if name == SAMPLING_VARIANCE and isinstance(reason := experiment.sampling_variance, str):
         return f"{name} is never measured in this run: {reason}"
+    per_client = experiment.client_evaluation
+    if per_client is not None and (cause := explain_unevaluated_tenth(name, per_client.description)):
+        return f"{name} is never measured in this run: it scores a tenth of all clients, and {cause}"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):
         correct = f"{metric.name}.TAG" if metric.tagged else metric.name

@@ -17,6 +17,7 @@ from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.limits import BARE_GOSSIP, describe_shortfalls, read_limits
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
+from fedsim.metrics.missing_tenths import describe_missing_tenths
 from fedsim.metrics.registration import BUILT_IN
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
@@ -262,6 +263,9 @@ def format_run_result(
     evaluated = end.summary.get("final", {}).get("round")
     if table and evaluated is not None and evaluated < end.summary.get("rounds", 0):
         table = {"last evaluation": f"round {evaluated}"} | table
+    kind = "personal" if detail is _DETAIL_IF_PRIVATE else "client"
+    if tenths := describe_missing_tenths(kind, end.summary.get("judged") or {}, final):
+        table["tenths without a score"] = tenths
     if leak := end.summary.get(WARM_START, {}).get("unreliable"):
         table["scores"] = f"unreliable: {leak}"
     if baseline := describe_naive_forecast(end.summary.get(FORECAST)):
