@@ -27,7 +27,7 @@ HEAD = "name: page\nrounds: 1\nmodel: {name: linear}\nclient: {local_steps: 1, b
 @pytest.mark.slow
 def test_all_examples_of_the_guide_run(tmp_path: Path) -> None:
     first, *others = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
-    table_yaml, yaml = re.findall(r"^```yml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    table_yaml, _, yaml = re.findall(r"^```yml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
     (table,) = re.findall(r"^```text\n(clinic.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
     (tmp_path / "patients.csv").write_text(table)
     (tmp_path / "table.yaml").write_text(table_yaml)

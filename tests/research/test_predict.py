@@ -3,6 +3,8 @@
 import json
 import re
 import shutil
+import subprocess
+import sys
 from io import StringIO
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from pandas.testing import assert_frame_equal
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
+from tests.docs.pasted_output import find_wrong_lines
 from tests.docs.test_pages import ROOT, read_code_blocks
 from tests.research.conftest import snapshot
 from tests.research.test_predict_scores import PLAIN, make_log
@@ -185,13 +188,41 @@ def test_a_changed_model_comes_from_its_copy_and_leaves_pytorch_alone(train, cap
         partial.load_model()
 
 
+def save_files_of(guide):
+    page = ROOT / f"docs/how-to/{guide}.md"
+    for name, text in re.findall(r"Save this as `(\S+)`:\n\n```\w+\n(.*?)```", page.read_text(), re.S):
+        Path(name).write_text(text)
+    return page
+
+
+@pytest.mark.slow
+def test_the_guide_trains_on_events_as_data_and_trace(train, capfd):
+    page = save_files_of("your-own-data")
+    exec(read_code_blocks(page, "py")[0], {})
+    assert main(["run", "events.yaml"]) == 0
+    (shown,) = (block for block in read_code_blocks(page, "text") if block.startswith("requests"))
+    assert not [*find_wrong_lines(shown, "".join(capfd.readouterr()), compares_numbers=True)]
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_the_guide_exports_a_model_that_runs_without_fedsim(train):
+    save_files_of("your-own-data")
+    expected = fedsim.run("table.yaml", out="runs/patients").predict("new.csv")
+    export, use = read_code_blocks(ROOT / "docs/how-to/predict.md", "py")[-2:]
+    exec(export, {})
+    script = f"import sys\nsys.modules['fedsim'] = None\n{use}"
+    script += "model(encode(rows[0])[None])\nprint(probabilities.tolist())"
+    classes, probabilities = subprocess.check_output([sys.executable, "-c", script], text=True).splitlines()
+    assert classes == str(expected.prediction.tolist())
+    np.testing.assert_allclose(json.loads(probabilities), expected.filter(like="probability"), atol=1e-6)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("guide", ["your-own-data", pytest.param("time-series", marks=pytest.mark.full)])
 def test_the_guides_end_with_a_prediction(guide, train):
-    page = ROOT / f"docs/how-to/{guide}.md"
+    page = save_files_of(guide)
     shutil.copytree(ROOT / "scenarios/sensors", ".", dirs_exist_ok=True)
-    for name, text in re.findall(r"Save this as `(\S+)`:\n\n```\w+\n(.*?)```", page.read_text(), re.DOTALL):
-        Path(name).write_text(text)
     for command in read_code_blocks(page, "sh")[-1].splitlines():
         assert main(command.split()[1:]) == 0
     shown = pd.read_csv(StringIO(read_code_blocks(page, "text")[-1]))
