@@ -18,6 +18,7 @@ from fedsim.data.partitions.indices import find_indices
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_parsing import parse_table
 from fedsim.data.table import Table
+from fedsim.data.traits import read_data_traits
 from fedsim.graphs.topology import EdgeList, list_edges
 from fedsim.participation.devices import build_process_and_clock
 from fedsim.participation.traces.nesting import find_traces
@@ -59,7 +60,7 @@ def misread_contact_times(scenario: Scenario) -> bool:
 
 def misread_split_file(scenario: Scenario) -> bool:
     """Return whether a split file gave the clients other examples."""
-    has_split = find_indices(getattr(scenario.data, "partition", None)) is not None
+    has_split = find_indices(read_data_traits(scenario.data).partition) is not None
     return has_split and _reads_differently(scenario, _read_split, "splits_saved_examples")
 
 
@@ -151,6 +152,8 @@ def _describe_world(scenario: Scenario) -> EnvironmentInfo:
 
 
 def _read_contact_rounds(scenario: Scenario) -> list[Any]:
+    assert isinstance(scenario.strategy, Gossip)
+    assert isinstance(scenario.strategy.topology, EdgeList)
     edges = list_edges(scenario.strategy.topology, _describe_world(scenario))
     return [edges.first, edges.last]
 
@@ -178,6 +181,7 @@ def _read_split(scenario: Scenario) -> list[Any]:
 
 
 def _read_row_order(scenario: Scenario) -> list[Any]:
+    assert isinstance(scenario.data, Table)
     # Under `drop`, all releases keep the same rows.
     table = parse_table(replace(scenario.data, missing="drop"), scenario.folder)
     return [table.ticks, table.label.values]

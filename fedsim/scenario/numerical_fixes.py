@@ -11,8 +11,11 @@ from collections.abc import Callable
 from fedsim.compat.name_clashes import has_misread_field
 from fedsim.core import PeerRule
 from fedsim.core.behaviors import CHANGES, Behaviors
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data.partitions.natural import Natural
+from fedsim.data.traits import read_data_traits
 from fedsim.models.lora import find_lora
+from fedsim.models.traits import read_model_traits
 from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.groups import Groups
 from fedsim.participation.processes.uniform import Uniform
@@ -64,9 +67,9 @@ def _fine_tuned_at_scheduled_rate(scenario: Scenario) -> bool:
 
 def _ignored_owners_of_test_examples(scenario: Scenario) -> bool:
     data = scenario.data
-    if scenario.evaluate.clients is None or scenario.validation or getattr(data, "test_per_client", None):
+    if scenario.evaluate.clients is None or scenario.validation or read_data_traits(data).test_per_client:
         return False
-    is_natural = isinstance(getattr(data, "partition", None), Natural) or getattr(data, "client", None) is not None
+    is_natural = isinstance(read_data_traits(data).partition, Natural) or read_data_traits(data).client is not None
     has_client_folders = data.dataset == "image_folder" and data.num_clients is None
     return is_natural or has_client_folders or data.dataset in ("femnist", "shakespeare", "synthetic", "text")
 
@@ -109,12 +112,12 @@ def _stored_updates_lagged_behind_their_mean(scenario: Scenario) -> bool:
 def _counted_late_clients_as_skipped(scenario: Scenario) -> bool:
     has_deadline = scenario.devices is not None and scenario.devices.deadline_s is not None
     draws = getattr(scenario.participation.select, "knows_chances", False)
-    return has_deadline and draws and getattr(scenario.strategy.rule, "probabilities", None) == "estimated"
+    return has_deadline and draws and read_traits(scenario.strategy.rule).probabilities == "estimated"
 
 
 def _averaged_poisoned_buffers(scenario: Scenario) -> bool:
     poisons = scenario.attack is not None and scenario.attack.defines("poison_batch")
-    return poisons and getattr(scenario.model, "norm", None) == "batch"
+    return poisons and read_model_traits(scenario.model).norm == "batch"
 
 
 def _could_stop_on_unchanged_model(scenario: Scenario) -> bool:
@@ -124,7 +127,7 @@ def _could_stop_on_unchanged_model(scenario: Scenario) -> bool:
         return False
     loses_clients = scenario.faults is not None or (devices is not None and devices.deadline_s is not None)
     can_be_empty = loses_clients or scenario.participation.kind not in ("full", "uniform")
-    waits = getattr(scenario.strategy.rule, "init", None) == "wait"
+    waits = read_traits(scenario.strategy.rule).init == "wait"
     return can_be_empty or waits or find_zero_rate(scenario, scenario.rounds) is not None
 
 

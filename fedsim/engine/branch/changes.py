@@ -12,6 +12,7 @@ from typing import Any, Literal
 from fedsim.core import ScenarioError
 from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.serialization import is_same_setting
+from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.selector import Selector, get_adaptive_selector
 from fedsim.scenario import STUDY_SECTIONS, Scenario, to_mapping
@@ -134,7 +135,7 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
 
 def explain_idle_change(branch: Scenario, key: str) -> str | None:
     """Return why a key would have no effect in an ordinary run either, or None. The branch follows it as that would."""
-    if key in ("strategy.f", "strategy.inner.f") and not getattr(branch.strategy.rule, "needs_f", True):
+    if key in ("strategy.f", "strategy.inner.f") and not read_traits(branch.strategy.rule).needs_f:
         return "it has no effect, because neither the rule nor a pre-aggregation uses it"
     return explain_idle_option(branch, key, (), Behaviors())
 
