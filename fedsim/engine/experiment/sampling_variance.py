@@ -6,7 +6,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from fedsim.engine.experiment.components import Experiment
+from fedsim.engine.experiment.recent_variance import OVERSTATED, is_overstated
 from fedsim.engine.experiment.variance_estimate import declare_design
 from fedsim.metrics.doubts import IGNORED_DESIGN, UNPLANNED_FAILURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -17,6 +20,7 @@ from fedsim.plugins.extension_point import is_users
 from fedsim.run_folder.formats.rounds import read_columns
 from fedsim.scenario.doubts import add_remedy, list_linked_processes, mark_probed_rules, read_variance_settings
 from fedsim.server.sampling_variance import EstimateSamplingVariance
+from fedsim.strategies.fedstale_recent import FedStaleRecent
 
 MAX_SMALL_COHORTS = 0.1
 """The share of the rounds that may be too small for the estimate."""
@@ -81,4 +85,11 @@ def _find_doubt_in_rounds(experiment: Experiment, plan: EstimateSamplingVariance
         cohorts = "fewer than two participants" if least == 2 else "no participant"
         doubt = f"over {MAX_SMALL_COHORTS:.0%} of the rounds had {cohorts}, and the estimate leaves out what they add"
         return add_remedy(doubt, experiment.scenario)
+    if isinstance(experiment.rule, FedStaleRecent) and sizes:
+        weights = experiment.population.weights
+        p = plan.design.probabilities
+        if p is None:
+            p = np.full(len(weights), np.mean([*sizes.values()]) / len(weights))
+        if is_overstated(experiment.rule, weights, p, *read_columns(folder, SAMPLING_VARIANCE, "update_norm")):
+            return add_remedy(OVERSTATED, experiment.scenario)
     return None
