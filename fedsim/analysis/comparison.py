@@ -119,6 +119,7 @@ class Comparison(ComparisonStatistics):
                 measure.name: asdict(self.summaries[measure.name][label])
                 | {"values": self.values(measure, label)}
                 | self._list_marks(measure, label)
+                | self._summarize_second_half(measure, label)
                 for measure in self.measures
             }
             strategy: dict[str, Any] = {

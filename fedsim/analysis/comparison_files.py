@@ -52,11 +52,11 @@ def write_comparison_files(comparison: Comparison) -> None:
     """Write the tables, figures and HTML report of a strategy comparison into its output folder."""
     paper = build_paper_table(comparison)
     tables = {
-        CSV_FILE: render_csv(comparison.table.reset_index().assign(**comparison._mark_columns)),
+        CSV_FILE: render_csv(comparison.table.reset_index().assign(**comparison._last_columns)),
         JSON_FILE: json.dumps(to_json_types(comparison.as_json()), indent=2, allow_nan=False) + "\n",
         TEX_FILE: render_latex(*split_columns(paper)),
         MARKDOWN_FILE: render_markdown(paper),
-        TABLE_CSV_FILE: render_csv(build_paper_frame(comparison).assign(**comparison._mark_columns)),
+        TABLE_CSV_FILE: render_csv(build_paper_frame(comparison).assign(**comparison._last_columns)),
     }
     if comparison.tuning is not None:
         tables[TUNING_FILE] = render_csv(comparison.tuning.frame)

@@ -19,7 +19,7 @@ from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Confiden
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
 from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.analysis.views.cells import format_interval
-from fedsim.analysis.views.comparison import build_differences_table, plot_metric
+from fedsim.analysis.views.comparison import build_differences_table, plot_metric, shows_differences
 from fedsim.analysis.views.dashboard import AXES
 from fedsim.analysis.views.main_table import tabulate
 from fedsim.analysis.views.tuning import list_preparations
@@ -88,7 +88,7 @@ def build_comparison_data(
     for label, value in paired.intervals.items():
         intervals = {"value": value}
         row = {"label": label, "value": _serialize(value)}
-        if (difference := paired.differences.get(label)) and (results.is_tested(metric) or not averaged):
+        if (difference := paired.differences.get(label)) and shows_differences(results, metric):
             intervals["difference"] = difference
             row["difference"] = _serialize(difference, p_holm=paired.p_holm[label]) | {
                 "verdict": difference.sign_if_significant

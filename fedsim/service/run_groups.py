@@ -32,6 +32,7 @@ from fedsim.analysis.results.run_set import (
     shorten_key,
     sort_naturally,
 )
+from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.views.chart import HeatMap, Picture
 from fedsim.analysis.views.dashboard import Drawing, list_windows, name_group
@@ -168,6 +169,13 @@ class RunList:
         last = {
             run: run.get_summary_section("final").get(name) if run.succeeded else None for run, name in names.items()
         }
+        if metric == ERROR_RATIO:
+            means = {
+                run: float(curve[1].mean())
+                for (run, name), curve in self._listed_runs.read_curves([metric]).items()
+                if name == metric
+            }
+            return [_build_cell([means.get(run.row.run, nan) for run in runs], is_fraction=False) for runs in averaged]
         if is_estimate(self._define(metric)):
             return [
                 _build_cell([self._read_mean_estimate(run) for run in runs], is_fraction=False) for runs in averaged
@@ -210,7 +218,7 @@ class RunList:
     def _define(self, metric: str) -> Metric:
         declaration = self._variance if metric == SAMPLING_VARIANCE else self._metric_sources.define(metric)
         # A doubt may concern a single seed.
-        return self._listed_runs.mark_if_unreliable(declaration)
+        return self._listed_runs.mark_if_unreliable(metric, declaration)
 
     def _choose_columns(self, table_metrics: Sequence[str]) -> list[str]:
         shown = [METHOD, *list_axes(self._sample.runs)]
@@ -230,6 +238,7 @@ class RunList:
         metrics = metrics[:MAX_METRIC_COLUMNS]
         if SAMPLING_VARIANCE in metrics and "objective_tv" in table_metrics:
             metrics.append("objective_tv")
+        metrics += self._listed_runs.list_update_error(metrics)
         return [*keys, *(METRIC_PREFIX + name for name in (*metrics, *headlines))]
 
     def _list_settings(self) -> list[dict[str, Any]]:
@@ -336,7 +345,10 @@ class RunList:
         for column in columns:
             metric = column.removeprefix(METRIC_PREFIX)
             cells: Sequence[Any]
-            if metric != column:
+            if metric == ERROR_RATIO:
+                titles.append("update error, with the bias")
+                cells = self._summarize(page, metric)
+            elif metric != column:
                 declaration = self._define(metric)
                 title = get_display_name(metric, declaration)
                 titles.append(f"{title}, mean over rounds" if is_estimate(declaration) else title)

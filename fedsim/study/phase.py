@@ -25,6 +25,7 @@ from fedsim.analysis.phase.cells import (
 )
 from fedsim.analysis.phase.files import write_phase_diagram_files
 from fedsim.analysis.phase.map import PhaseMap, PredictedWinnerTest
+from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.phase import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
@@ -39,6 +40,7 @@ from fedsim.run_folder.formats.models import read_params
 from fedsim.scenario import STUDY_SECTIONS, Scenario, override, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.server.probe import build_strategy_labels
+from fedsim.store.run_folders import read_row
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
@@ -183,6 +185,7 @@ def phase(
             (),
             failed,
             paper_names=name_rules(scenario, rules),
+            _doubts=_list_doubts(results, tags),
         )
         write_phase_diagram_files(phase_map)  # Save the map now, in case the border trials are interrupted.
         pairs = _select_evenly_spaced_items(find_cells_where_winner_changes(cells), trials)
@@ -304,6 +307,12 @@ def _read_update_bias_and_variance(
                 total = sums.get(f"{name}_exact.{tag}", sums.get(f"{name}.{tag}", np.nan))
                 into[index, seed] = total / sums["probe_full"]
     return {label: UpdateBiasAndVariance(bias2[index], variance[index]) for index, label in enumerate(tags)}
+
+
+def _list_doubts(results: Sequence[RunResult], tags: Mapping[str, str]) -> tuple[str, ...]:
+    runs = (RecordedRun(read_row(str(result.folder))) for result in results if not result.exit_code)
+    doubts = (run.doubt_probe(tag) for run in runs for tag in tags.values())
+    return tuple(dict.fromkeys(filter(None, doubts)))
 
 
 def _sum_probe_metrics(run: RunResult) -> Mapping[str, float]:

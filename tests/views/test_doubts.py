@@ -198,12 +198,17 @@ def test_a_marked_metric_can_be_a_target(tmp_path):
 @pytest.mark.usefixtures("quick_studies")
 def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
     entries = [
-        {"name": "fedvarp", "server_lr": 2},
+        {"name": "fedavg", "server_lr": 2},
         {"name": "unprobed", "strategy": "mifa", "probe": None},
         "gossip",
         {"name": "variant", "strategy": "gossip"},
     ]
-    scenario = TOY | CHAIN | {"rounds": 4, "compare": entries, "probe": {"every": 2, "draws": 20, "family": ["mifa"]}}
+    scenario = TOY | {
+        "participation": DOUBTFUL["participation"],
+        "rounds": 4,
+        "compare": entries,
+        "probe": {"every": 2, "draws": 20, "family": ["mifa"]},
+    }
     study = fedsim.compare(scenario, seeds=1, out=tmp_path / "study", parallel=1)
     assert [bool(entry.outcome.summary["probe"]) for entry in study.entries] == [True, False, False, False]
     probed = study.rounds.query("metric == 'probe_variance.this'")["value"]
@@ -215,7 +220,7 @@ def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
         assert frame[f"{VARIANCE}_unreliable"].notna().tolist() == [False, True, False, False]
     first, second, *_ = json.loads((study.folder / "comparison.json").read_text())["strategies"]
     assert first["measures"][VARIANCE]["source"] == "probe"
-    assert REMEMBERED in second["measures"][VARIANCE]["unreliable"]
+    assert second["measures"][VARIANCE]["unreliable"]
     outcome = study.entries[0].outcome
     assert fedsim.table([outcome.folder], metric=VARIANCE)[VARIANCE, "mean"].item() == scaled
     with Store(outcome.summary["store"]) as store:

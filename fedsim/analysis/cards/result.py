@@ -33,6 +33,8 @@ from fedsim.analysis.views.chart import AxisOptions, Chart, MetricSubplot
 from fedsim.analysis.views.comparison import list_measured_tables
 from fedsim.analysis.views.table import Table, format_mean_with_interval
 from fedsim.analysis.views.tuning import build_choices_table
+from fedsim.metrics.doubts import get_probed_rule
+from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, describe_metric_and_round
@@ -304,7 +306,13 @@ def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
             return check_claim_against_round_count(claim, rounds, level)
         return check_rounds_to_target_claim(claim, rounds, read_rounds_to_target(comparison, other, claim.of), level)
     other_values = None if other is None else read_values(comparison, claim.metric, other, claim.at)
-    return check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values, level)
+    result = check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values, level)
+    if claim.metric == SAMPLING_VARIANCE or get_probed_rule(claim.metric):
+        results = comparison._results
+        runs = (run for label in filter(None, (claim.of, other)) for run in results.groups[label])
+        if doubt := results.runs.list_marks(claim.metric, runs).get("unreliable"):
+            return PaperClaimResult(claim, "undecided", result.difference, f"unreliable: {doubt}")
+    return result
 
 
 def _measure_published_value(number: PublishedResult, comparison: Comparison, *, quick: bool) -> dict[str, Any]:

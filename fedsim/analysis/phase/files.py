@@ -15,7 +15,10 @@ PDF_FILE = "phase.pdf"
 
 def write_phase_diagram_files(phase_map: PhaseMap) -> None:
     """Write the CSV tables and the PNG and PDF figures of `fedsim phase` into its output folder."""
-    write_files(phase_map.folder, {CSV_FILE: render_csv(phase_map.table), BORDERS_FILE: render_csv(phase_map.borders)})
+    table = phase_map.table
+    if phase_map._doubts:
+        table["unreliable"] = "; ".join(phase_map._doubts)
+    write_files(phase_map.folder, {CSV_FILE: render_csv(table), BORDERS_FILE: render_csv(phase_map.borders)})
     write_files(phase_map.folder, {name: render_phase_map(phase_map, name[-3:]) for name in (PNG_FILE, PDF_FILE)})
 
 

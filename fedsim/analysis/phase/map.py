@@ -140,6 +140,7 @@ class PhaseMap:
     trials: tuple[PredictedWinnerTest, ...] = ()
     failed: tuple[RunResult, ...] = ()
     paper_names: Mapping[str, str] | None = field(default=None, kw_only=True)
+    _doubts: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def exit_code(self) -> int:
@@ -219,7 +220,8 @@ class PhaseMap:
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {(self.paper_names or {}).get(label, label)}" for label, letter in letters.items())
         title = f"lowest squared error of {self.num_averaged_updates_text}: {names}; lowercase: not significant"
-        return Table(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
+        notes = tuple(f"The map is unreliable: {doubt}." for doubt in self._doubts)
+        return Table(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows), notes)
 
     if TYPE_CHECKING:  # Names of release 0.2.
         judged = num_averaged_updates_text

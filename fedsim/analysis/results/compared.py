@@ -8,7 +8,7 @@ and excluded from the means.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, partial
 from math import floor, log10, nan
 from pathlib import Path
@@ -27,10 +27,12 @@ from fedsim.analysis.results.paired_statistics import (
     RoundsToTarget,
     compute_extra_rounds_to_target,
     compute_median_rounds_to_target,
+    compute_t_confidence_interval,
     log_rank_p_value,
     rounds_to_target,
 )
 from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.x_axis import MetricSeries
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation
@@ -367,19 +369,32 @@ class ComparisonStatistics:
     def _list_marks(self, measure: ComparisonMetric, label: str) -> dict[str, str]:
         return self._results.runs.list_marks(measure.metric, self._results.counted[label].values())
 
+    def _summarize_second_half(self, measure: ComparisonMetric, label: str) -> dict[str, Any]:
+        """Return the field that comparison.json has for the variance of the closing table."""
+        if not self._results.describe_averaging(measure.metric):
+            return {}
+        by_seed = self._results.read_late_variances(label)
+        values = [by_seed.get(seed, nan) for seed in self.seeds]
+        interval = asdict(compute_t_confidence_interval(values))
+        return {"second_half": {"rounds": self._results.second_half, "interval": interval, "values": values}}
+
     @cached_property
-    def _mark_columns(self) -> dict[str, list[str]]:
-        """The further columns of the CSV files, such as `sampling_variance_unreliable`, if a method has that mark."""
-        columns: dict[str, list[str]] = {}
+    def _last_columns(self) -> dict[str, list[Any]]:
+        """The further columns of the CSV files: marks such as `sampling_variance_unreliable`, and the second half."""
+        columns: dict[str, list[Any]] = {}
         for measure in self.measures:
             for row, label in enumerate(self.labels):
                 for mark, text in self._list_marks(measure, label).items():
                     columns.setdefault(f"{measure.name}_{mark}", [""] * len(self.labels))[row] = text
+        for measure in self.measures:
+            for label in self.labels:
+                for name, part in self._summarize_second_half(measure, label).items():
+                    columns.setdefault(f"{measure.name}_{name}", []).append(part["interval"]["mean"])
         return columns
 
     def _comes_last(self, column: str) -> int:
-        """Return a sort key that puts epsilon and then the sampling variance last, where they move no other column."""
-        for position, metric in ((1, "dp_epsilon_mean"), (1, "dp_epsilon"), (2, SAMPLING_VARIANCE)):
+        """Return a sort key that puts epsilon, the variance and the update error last, where they move no column."""
+        for position, metric in ((1, "dp_epsilon_mean"), (1, "dp_epsilon"), (2, SAMPLING_VARIANCE), (3, ERROR_RATIO)):
             if column.startswith(metric):
                 is_moved = metric != SAMPLING_VARIANCE or self._results.describe_averaging(metric)
                 return position if is_moved and metric not in self.extra_metrics else 0

@@ -23,10 +23,11 @@ from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.methods import Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
+from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
-from fedsim.metrics.doubts import get_subject, is_held_out_score
+from fedsim.metrics.doubts import get_probed_rule, get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.limits import ISOLATION, read_limits
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
@@ -64,6 +65,12 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
             yield f"the estimate of the variance {assumed}"
         elif "noise" in assumed:
             yield f"the estimate of the variance assumes {assumed}"
+
+
+def _marked_probe(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values() if get_probed_rule(metric) else ():
+        if reason := results.runs.find_doubts(metric).get(run.row.run):
+            yield f"the probe's bias and variance are unreliable and not ranked: {reason}"
 
 
 def _missing_probe(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -260,6 +267,7 @@ CAVEATS = (
     _bias_of_weights,
     _zero_spectral_gap,
     _variance_estimate,
+    _marked_probe,
     _missing_probe,
     _empty_model,
     _limits_of_tuning,
@@ -273,7 +281,18 @@ def format_mean(results: Results, label: str, metric: str) -> str:
 
 
 def _variance(results: Results, label: str) -> str:
-    return format_mean(results, label, SAMPLING_VARIANCE) if results.describe_averaging(SAMPLING_VARIANCE) else ""
+    mean = compute_t_confidence_interval([*results.read_late_variances(label).values()]).mean
+    return choose_digits(mean).format(mean) if isfinite(mean) else ""
+
+
+def describe_variance(results: Results) -> str:
+    """Return the note on the column `variance`."""
+    first, last = results.second_half
+    return f"Variance: {results.get_title(SAMPLING_VARIANCE)}, mean over the second half (rounds {first} to {last})."
+
+
+def _update_error(results: Results, label: str) -> str:
+    return format_mean(results, label, ERROR_RATIO) if results.runs.list_update_error() else ""
 
 
 def _megabytes(results: Results, label: str) -> str:
@@ -289,6 +308,7 @@ ANSWER_COLUMNS: dict[str, Callable[[Results, str], str]] = {
     "attack success": partial(format_mean, metric="attack_success_rate"),
     "epsilon": partial(format_mean, metric="dp_epsilon"),
     "variance": _variance,
+    "update error": _update_error,
     "MB sent": _megabytes,
     "tuning": _verdict,
 }
@@ -309,7 +329,15 @@ def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
         by_subject.setdefault("" if counts.keys() == {*names} else ", ".join(names), []).append(text)
     notes = [_as_sentence(text) for text in by_subject.pop("", ())]
     notes += [" ".join([f"{who}: {first}.", *map(_as_sentence, more)]) for who, (first, *more) in by_subject.items()]
+    if ERROR_RATIO in metrics and (counts := [*_count_probed_rounds(settings)]):
+        notes.insert(0, f"Update error: {describe_update_error(counts)}.")
     return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
+
+
+def _count_probed_rounds(settings: Settings) -> Iterator[int]:
+    for results in settings.values():
+        for label in results.groups:
+            yield from (len(rounds) for rounds, _ in results.read_curves(ERROR_RATIO, label).values())
 
 
 def _as_sentence(text: str) -> str:

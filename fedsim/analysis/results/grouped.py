@@ -26,6 +26,7 @@ from fedsim.analysis.results.run_set import (
     note_training_examples,
     pick_run_per_seed,
 )
+from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import AVERAGED, average_recent_rounds, describe_rounds, is_estimate
 from fedsim.analysis.results.vectors import read_client_scores, read_folder_client_scores
 from fedsim.analysis.results.x_axis import BUDGET_METRICS
@@ -136,7 +137,8 @@ class Results:
             if is_global_model_untrained(run.row.summary) and not run.client_evaluation
             for name in run.get_summary_section("final")
         }
-        return [name for name in names if name in kept or any(self.read_curve(run, name) for run in self.runs.runs)]
+        names = [name for name in names if name in kept or any(self.read_curve(run, name) for run in self.runs.runs)]
+        return [*names, *self.runs.list_update_error(names)]
 
     def is_measured(self, metric: str, label: str) -> bool:
         """Return False if a group has runs, but the metric is meaningful for none of them."""
@@ -151,6 +153,8 @@ class Results:
 
     def is_tested(self, metric: str, requested: Sequence[str] = ()) -> bool:
         """Return False for a metric that has a direction in general, but not in this view."""
+        if metric == ERROR_RATIO:
+            return False
         return self.define(metric, requested).better is not None or self.runs.catalog.define(metric).better is None
 
     def describe_mean(self, metric: str) -> str:
@@ -194,6 +198,19 @@ class Results:
         """Return one number per seed. By default, the metric declares how its curve is reduced."""
         how = how or self.runs.define(metric).over_rounds
         return {seed: reduce_curve(curve, how, self.last) for seed, curve in self.read_curves(metric, label).items()}
+
+    @cached_property
+    def second_half(self) -> tuple[int, int]:
+        """The first and the last round of the second half of the rounds that all counted runs share."""
+        last = min((run.row.round for runs in self.counted.values() for run in runs.values()), default=0)
+        return last // 2 + 1, last
+
+    def read_late_variances(self, label: str) -> dict[int, float]:
+        """Return each seed's mean variance in the `second_half`, where a slow start no longer lowers it."""
+        first, last = self.second_half
+        curves = self.read_curves(SAMPLING_VARIANCE, label) if self._has_estimate else {}
+        late = {seed: values[(rounds >= first) & (rounds <= last)] for seed, (rounds, values) in curves.items()}
+        return {seed: float(values.mean()) for seed, values in late.items() if len(values)}
 
     def compare(self, metric: str, how: Reduction | None = None) -> Paired:
         """Return the groups' means and their paired differences to the baseline."""

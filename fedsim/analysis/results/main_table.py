@@ -188,7 +188,8 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         raise ScenarioError(f"the table would have {len(rows) * len(places):,} cells; choose other keys or runs")
     expected = max(map(len, picked.values()))
     measures = _build_measures(runs, options)
-    extras = _build_epsilon_measures(runs, measures)
+    update_error = runs.list_update_error(measure.metric for measure in measures)
+    extras = [*_build_epsilon_measures(runs, measures), *(Measure(runs, name) for name in update_error)]
     samples = {
         measure: {place: {seed: measure.read(run) for seed, run in seeds.items()} for place, seeds in picked.items()}
         for measure in (*measures, *extras)
@@ -210,7 +211,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
-    table.notes.extend(list_caveats(table.settings, *(measure.metric for measure in measures), GENERAL))
+    table.notes.extend(list_caveats(table.settings, *(measure.metric for measure in measures), *update_error, GENERAL))
     return table
 
 
@@ -417,7 +418,7 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     if options.bold and any(cell.is_best for cell in cells):
         yield "Bold: the best mean."
     if options.marks and any(cell.is_significant for cell in cells):
-        relation = "better than" if all(measure.better for measure in table.measures) else "differs from"
+        relation = "better than" if all(c.measure.better or c.is_extra for c in table.columns) else "differs from"
         meanings = {False: f"*: {relation} {baseline}", True: f"{WORSE}: worse than {baseline}"}
         used = "; ".join(meanings[is_worse] for is_worse in sorted({c.is_worse for c in cells if c.is_significant}))
         yield f"{used} (paired t-test, Holm's correction, p < {1 - CONFIDENCE_LEVEL:.2g})."

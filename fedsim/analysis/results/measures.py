@@ -12,6 +12,7 @@ import numpy as np
 from fedsim.analysis.results.grouped import reduce_curve
 from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
+from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import describe_rounds, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, measure_spending
 from fedsim.core import ScenarioError
@@ -117,7 +118,8 @@ class Measure:
     @cached_property
     def averages_rounds(self) -> bool:
         """Whether the number is a mean over all rounds, because one round's value is too noisy."""
-        return self.last == 1 and self.target is None and is_estimate(self.runs.define(self.metric))
+        is_noisy = self.metric == ERROR_RATIO or is_estimate(self.runs.define(self.metric))
+        return self.last == 1 and self.target is None and is_noisy
 
     @cached_property
     def title(self) -> str:

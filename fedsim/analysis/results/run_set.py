@@ -19,10 +19,11 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.results.earlier_doubts import infer_doubts
+from fedsim.analysis.results.earlier_doubts import find_probe_doubt, infer_doubts
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
+from fedsim.analysis.results.update_error import ERROR_RATIO, ERROR_SOURCES, UPDATE_ERROR, divide_by_full_update
 from fedsim.analysis.results.variance import (
     FROM_PROBE,
     PROBED_VARIANCE,
@@ -36,7 +37,15 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
-from fedsim.metrics.doubts import NOTICE_KINDS, UNPLANNED_FAILURES, WARM_START, get_subject, is_held_out_score
+from fedsim.metrics.doubts import (
+    NOTICE_KINDS,
+    PROBE_MARKS,
+    UNPLANNED_FAILURES,
+    WARM_START,
+    get_probed_rule,
+    get_subject,
+    is_held_out_score,
+)
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition
@@ -221,6 +230,15 @@ class RecordedRun:
             if reason := self.get_summary_section(subject).get("unreliable"):
                 doubts[subject] = str(reason)
         return doubts
+
+    def doubt_probe(self, tag: str) -> str | None:
+        """Return the doubt about the probe's bias and variance of a rule."""
+        # A card's record has no settings.
+        if "probe.every" not in self._parsed[0] and not self.get_summary_section(PROBE_MARKS):
+            return None
+        if self.doubts.get(SAMPLING_VARIANCE) == UNPLANNED_FAILURES:
+            return UNPLANNED_FAILURES
+        return find_probe_doubt(self.row.summary, self.signature, tag)
 
     def name_method(self, shown: Collection[str] = ()) -> str:
         """Return the method's name, without the options that the keys in `shown` display elsewhere."""
@@ -529,7 +547,21 @@ class RunSet:
                     self._curves[key] = self._curves[row.run, PROBED_VARIANCE]
                 if key in self._curves:
                     self._curves[key] = scale_by_server_rate(row, self._curves[key])
+        if ERROR_RATIO in new:
+            curves = self.read_curves(ERROR_SOURCES)
+            for run in self.runs:
+                if ratio := divide_by_full_update(*(curves.get((run.row.run, name)) for name in ERROR_SOURCES)):
+                    self._curves[run.row.run, ERROR_RATIO] = ratio
         return self._curves
+
+    def list_update_error(self, metrics: Iterable[str] = (SAMPLING_VARIANCE, PROBED_VARIANCE)) -> list[str]:
+        """Return the update error's name in a list, if a variance among `metrics` is marked and the probe ran."""
+        variances = (name for name in metrics if name == SAMPLING_VARIANCE or get_probed_rule(name))
+        if not any(map(self.find_doubts, variances)):
+            return []
+        candidates = [run.row.run for run in self.runs if not run.row.scenario or "probe.every" in run.settings]
+        has_probed = any((run, ERROR_RATIO) in self.read_curves([ERROR_RATIO]) for run in candidates)
+        return [ERROR_RATIO] if has_probed else []
 
     @cached_property
     def _final_metrics(self) -> set[str]:
@@ -573,12 +605,14 @@ class RunSet:
 
     def define(self, metric: str) -> Metric:
         """Return a metric's declaration, also if only the runs know it."""
+        if metric == ERROR_RATIO:
+            return UPDATE_ERROR
         declaration = self.catalog.define(metric)
         if is_estimate(declaration):
             declaration = define_for_runs(declaration, (run.row for run in self.runs))
-        return self.mark_if_unreliable(declaration)
+        return self.mark_if_unreliable(metric, declaration)
 
-    def mark_if_unreliable(self, metric: Metric) -> Metric:
+    def mark_if_unreliable(self, name: str, metric: Metric) -> Metric:
         """Mark a metric's title if the probe stands in, or if a run has a doubt."""
         title = _MARKS.sub("", metric.display_name)
         if is_estimate(metric) and self.probed:
@@ -588,15 +622,16 @@ class RunSet:
             title += ", partly from the probe" if is_mixed else FROM_PROBE
             metric = replace(metric, title=title)
         # Tuning and tables need the direction of a score.
-        better = None if get_subject(metric.name) else metric.better
-        return replace(metric, title=title + UNRELIABLE, better=better) if self.find_doubts(metric.name) else metric
+        better = None if get_subject(name) or get_probed_rule(name) else metric.better
+        return replace(metric, title=title + UNRELIABLE, better=better) if self.find_doubts(name) else metric
 
     @cached_property
     def probed(self) -> frozenset[str]:
         """The ids of the runs for which views show the probe's variance in place of a marked estimate."""
         doubts = self._find_recorded_doubts(SAMPLING_VARIANCE)
-        # The probe knows neither of unplanned failures nor of the settings before a branch.
-        marked = (run for run in self.runs if doubts.get(run.row.run) not in (None, UNPLANNED_FAILURES))
+        probe_doubts = self._find_recorded_doubts(PROBED_VARIANCE)
+        marked = (run for run in self.runs if run.row.run in doubts and run.row.run not in probe_doubts)
+        # The probe does not know the settings before a branch.
         ids = [run.row.run for run in marked if "probe.every" in run.settings and not run.get_value("branch")]
         return frozenset(run for run in ids if (run, PROBED_VARIANCE) in self.read_curves([PROBED_VARIANCE]))
 
@@ -626,6 +661,10 @@ class RunSet:
 
     def _find_recorded_doubts(self, metric: str) -> Mapping[str, str]:
         """Return the doubts about a metric as the runs recorded it, also where the probe stands in."""
+        if tag := get_probed_rule(metric):
+            if metric not in self._doubts:
+                self._doubts[metric] = {run.row.run: doubt for run in self.runs if (doubt := run.doubt_probe(tag))}
+            return self._doubts[metric]
         subject = get_subject(metric)
         if subject is None:
             return self._leaks if is_held_out_score(metric) else {}

@@ -12,13 +12,14 @@ from operator import itemgetter
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.results.compared import ComparisonStatistics
 from fedsim.analysis.results.digits import format_number
-from fedsim.analysis.results.facts import list_caveats
+from fedsim.analysis.results.facts import format_mean, list_caveats
 from fedsim.analysis.results.paired_statistics import (
     Paired,
     RoundsToTarget,
     compute_median_rounds_to_target,
     compute_t_confidence_interval,
 )
+from fedsim.analysis.results.update_error import ERROR_RATIO, UPDATE_ERROR
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
 from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.table import Table, add_columns, build_paired_table, format_mean_with_interval
@@ -34,6 +35,7 @@ _HEADERS = {
     "client_accuracy_p1": "rarest tenth",
     "probe_bias2": "squared bias",
     "probe_variance": "variance",
+    ERROR_RATIO: UPDATE_ERROR.title,
 }
 
 
@@ -61,6 +63,7 @@ def build_summary_table(
 ) -> Table:
     """Return the table of one setting, whose title names the winner if there is one."""
     main, *others = card.shown_columns
+    others += comparison._results.runs.list_update_error(card.shown_columns)
     at = None if card.columns else card.claims[0].at
     paired = _pair(comparison, main, at)
     title = f"{setting or 'Results'} (mean ± 95 %): {_name_winner(card, comparison, paired)}"
@@ -72,7 +75,9 @@ def build_summary_table(
         for name in others
     }
     columns["seeds"] = [_count_runs(comparison, label) for label in comparison.labels]
-    notes = list_caveats({"": comparison._results}, *card.shown_columns)
+    notes = list_caveats({"": comparison._results}, main, *others)
+    if SAMPLING_VARIANCE in card.shown_columns:
+        notes = ("Sampling variance: mean over all rounds, which a slow start lowers.", *notes)
     return add_columns(replace(table, header=("", first, table.header[2]), notes=notes), columns)
 
 
@@ -135,9 +140,11 @@ def _format_cell(comparison: ComparisonStatistics, column: str, label: str, reco
     if column == SAMPLING_VARIANCE and any(get_section(record.summary) for record in records):
         text = format_number(compute_t_confidence_interval([record.step_variance for record in records]).mean, ".2g")
         return text if text == "–" else text + mark
+    if column == ERROR_RATIO:
+        return format_mean(results, label, column) or "–"
     interval = compute_t_confidence_interval(read_values(comparison, column, label))
     if column.startswith("probe_"):
-        return format_number(interval.mean, ".2g")
+        return format_number(interval.mean, ".2g") + mark
     return format_mean_with_interval(interval) + mark
 
 
@@ -159,10 +166,21 @@ def _name_winner(card: Card, comparison: ComparisonStatistics, paired: Paired) -
     return f"{comparison._results.methods[winner].name} wins"
 
 
+def _share_columns(tables: Sequence[Table]) -> list[Table]:
+    """Give all tables the column of the update error, if one has it."""
+    header = max((table.header for table in tables), key=len)
+    shared = []
+    for table in tables:
+        blanks = ["–"] * (len(header) - len(table.header))
+        shared.append(replace(table, header=header, rows=tuple((*row[:-1], *blanks, row[-1]) for row in table.rows)))
+    return shared
+
+
 def stack_for_paper(tables: Sequence[Table]) -> list[Table]:
     """Return summary tables as the blocks of one table. Columns that would not fit a page get further ones."""
     if not tables:
         return []
+    tables = _share_columns(tables)
     *values, seeds = range(1, len(tables[0].header))
     first = len(values) if len(values) <= 3 else 2
     stacked = []

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
 from fedsim.analysis.results.digits import format_number
-from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, list_caveats, list_chart_caveats
+from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, describe_variance, list_caveats, list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
@@ -27,6 +27,7 @@ from fedsim.analysis.views.table import (
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
 from fedsim.core.wording import pluralize
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
+from fedsim.metrics.doubts import get_probed_rule
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import format_unit
 from fedsim.metrics.validity import NOT_MEASURED
@@ -66,15 +67,12 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
     columns = {title: [read(results, label) for label in comparison.labels] for title, read in ANSWER_COLUMNS.items()}
     if (target := comparison.requested_target) is not None:
         columns = {f"rounds to {target.value:.10g}": [*map(str, _format_rounds_to_target(comparison))]} | columns
-    notes = list_caveats({"": results}, main.metric, SAMPLING_VARIANCE, GENERAL)
+    notes = list_caveats({"": results}, main.metric, SAMPLING_VARIANCE, *results.runs.list_update_error(), GENERAL)
     for label, name in results.titles.items():
         if excluded := results.describe_excluded(label):
             notes = (*notes, f"{name}: of its runs, {excluded}; the mean leaves them out.")
     if any(columns["variance"]):
-        notes = (
-            f"Variance: {results.get_title(SAMPLING_VARIANCE)}, {results.describe_mean(SAMPLING_VARIANCE)}.",
-            *notes,
-        )
+        notes = (describe_variance(results), *notes)
     table = add_columns(
         table, {title: [cell or "–" for cell in cells] for title, cells in columns.items() if any(cells)}
     )
@@ -297,6 +295,11 @@ def arrange_panels(
     return [*panels, *build_client_panels(results, band)]
 
 
+def shows_differences(results: Results, metric: str) -> bool:
+    """Return False for an estimate of the update's bias or variance that is not ranked."""
+    return results.is_tested(metric) or not (results.describe_averaging(metric) or get_probed_rule(metric))
+
+
 def build_differences_table(results: Results, metric: str, paired: Paired, percent: bool) -> Table:
     """Return the dashboard's paired differences, in which each mean is written with its interval."""
     subject = f"Final {results.get_title(metric)}"
@@ -304,7 +307,7 @@ def build_differences_table(results: Results, metric: str, paired: Paired, perce
         subject += " (%)"
     if results.describe_averaging(metric):
         subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
-    is_tested = results.is_tested(metric) or not results.describe_averaging(metric)
+    is_tested = shows_differences(results, metric)
     shown = ["seeds"]
     if is_tested:
         shown += ["difference", "pairs", "p", "p (Holm)"]

@@ -13,7 +13,8 @@ import numpy as np
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.outlines import read_means
-from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.run_set import UNRELIABLE, RecordedRun, RunSet
+from fedsim.analysis.results.update_error import describe_update_error
 from fedsim.analysis.results.variance import AVERAGED, FROM_PROBE, PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.chart import Bars, MetricSubplot, Picture
@@ -22,6 +23,7 @@ from fedsim.analysis.views.dashboard import Drawing
 from fedsim.analysis.views.run import chart_graphs, chart_participation
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.doubts import get_probed_rule
 from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.tenths import AXIS, SUFFIX, is_tenth
 from fedsim.store.database import Store
@@ -61,13 +63,17 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
     declaration = runs.define(names[0])
     drawing = replace(drawing, is_compared=False, smooth=1 if key.endswith(SUFFIX) else drawing.smooth)
     labels = [re.sub("^this$", "this run", name.partition(".")[2]) or runs.get_title(name) for name in names]
+    if get_probed_rule(key):
+        labels = [
+            label + UNRELIABLE if runs.find_doubts(name) else label for label, name in zip(labels, names, strict=True)
+        ]
     curves = {label: drawing.average(runs, runs.runs, name) for label, name in zip(labels, names, strict=True)}
     if key.endswith(SUFFIX):
         latest = {tag: float(curves[tag].mean[-1]) for tag in sorted(curves, key=len) if len(curves[tag].mean)}
         return Bars(declaration.display_name, latest, AXIS, ("at the latest evaluation",))
     title = declaration.display_name
     notes = [declaration.meaning.replace("`", "")]
-    notes += [reason.replace("`", "") for reason in runs.find_doubts(key).values()]
+    notes += dict.fromkeys(reason.replace("`", "") for name in names for reason in runs.find_doubts(name).values())
     if key.endswith("_mean") and len(names) > 1:
         title = re.sub(r",? mean\b", "", title)
     if is_estimate(declaration):
@@ -124,6 +130,11 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
             notes["sampling_variance"] += ", unreliable"
         elif not row.summary:
             notes["sampling_variance"] += ", provisional"
+    for name in runs.list_update_error():
+        rounds, values = runs.read_curves([name])[row.run, name]
+        title = runs.get_title(name)
+        latest[title] = float(values.mean())
+        notes[title] = describe_update_error([len(rounds)])
     if runs.find_doubts("objective_tv"):
         notes["objective_tv"] = "unreliable"
     clauses = [f"mean {latest.pop('dp_epsilon_mean'):.3g}"] if "dp_epsilon_mean" in latest else []

@@ -36,6 +36,8 @@ def chart_phase_map(phase_map: PhaseMap) -> TileMap:
         tiles[cell.column, cell.row] = won if cell.winner else Tile(style, is_hatched=True)
     x, y = (label_positions(axis.key, [*map(format_axis_value, axis.values)]) for axis in (phase_map.x, phase_map.y))
     title = f"Lowest squared error of {phase_map.num_averaged_updates_text}"
+    if phase_map._doubts:
+        title += ", unreliable"
     return TileMap(title, x, y, tiles, (*_format_legend(phase_map).splitlines(),), _place_names(phase_map, names))
 
 

@@ -15,6 +15,7 @@ import numpy as np
 from fedsim.analysis.cards.records import RecordKey, RunRecord
 from fedsim.analysis.frames import load_runs
 from fedsim.analysis.results.run_set import get_global_model_metric
+from fedsim.analysis.results.update_error import ERROR_SOURCES
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
@@ -114,6 +115,7 @@ def describe_run(
     shown = {*MAIN_METRICS, *card.metrics, result.main_personalization_metric or ""}
     shown |= {section.metric for section in (card.target, card.tune) if section is not None and section.metric}
     shown |= {name for metric in shown for name in (f"{metric}.this", get_global_model_metric(metric))}
+    shown.update(ERROR_SOURCES)
     frame = load_runs([result], [*shown, *_TIMES, *_TRAFFIC]).sort_values("round")
     curves = {str(name): (rows["round"].tolist(), rows["value"].tolist()) for name, rows in frame.groupby("metric")}
     totals = {}
