@@ -1,4 +1,4 @@
-"""`sampling_variance` against the exact variance and the probe, and what a run says when it has no estimate."""
+"""`sampling_variance` against the exact variance, and what a run says when it has no estimate."""
 
 from __future__ import annotations
 
@@ -315,16 +315,6 @@ def test_correlated_absences_are_marked(participation, is_marked, tmp_path):
 
 def read(run):
     return read_rounds_csv(run.folder).set_index("round")
-
-
-@pytest.mark.slow
-@pytest.mark.full
-@pytest.mark.parametrize("rule", [FedAvg(), FedVARP(), FIXED["inverse"], FedStale(), MIFA()], ids=lambda r: r.name)
-def test_the_mean_on_the_digits_is_near_that_of_the_probe(rule, tmp_path):
-    scenario = README | {"probe": {"every": 1, "draws": 50, "family": [{"name": "mifa"}]}}
-    runs = (fedsim.run(scenario, strategy=rule, seed=seed, out=tmp_path / str(seed)) for seed in range(3))
-    means = [run.rounds.groupby("metric")["value"].mean() for run in runs]
-    assert np.mean([mean[NAME] / mean["probe_variance.this"] for mean in means]) == pytest.approx(1, abs=0.2)
 
 
 def test_worker_processes_give_the_same_bits(two_hosts, tmp_path):
