@@ -19,6 +19,7 @@ from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.personal.prediction import Predictor
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.data import get_own_test
 from fedsim.data import Partitioned
 from fedsim.task import TaskMetric
 from fedsim.task.metric import BatchStatistics
@@ -38,7 +39,7 @@ def select_client_test_data(data: ClientData) -> Any | None:
 
     Like the training data, the result provides the members `num_examples` and `rows`.
     """
-    return getattr(data, "own_test", None)
+    return get_own_test(data)
 
 
 def sample_evaluation_clients(counts: npt.NDArray[np.int64], sample_size: int | None, seed: int) -> Ids:
@@ -239,7 +240,7 @@ def _list_examples(clients: Ids, counts: Ids) -> tuple[Ids, Ids]:
     return owners, np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
 
 
-def _gather_examples(data: Any, owners: Ids, positions: Ids) -> Examples:
+def _gather_examples(data: ClientData, owners: Ids, positions: Ids) -> Examples:
     """Return a batch of examples, given each example's client and its index within that client's data.
 
     The indices of a client must be consecutive.

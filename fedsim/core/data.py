@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -38,6 +38,16 @@ class Examples:
 
     def __len__(self) -> int:
         return len(self.y)
+
+
+def get_input_dtype(data: ClientData) -> npt.DTypeLike:
+    """Return the type of the features, which is float32 unless the data declare another."""
+    return getattr(data, "input_dtype", np.float32)
+
+
+def get_own_test(data: ClientData) -> ClientData | None:
+    """Return the clients' own test sets, if any. Those of custom data may have only `num_examples` and `rows`."""
+    return getattr(data, "own_test", None)
 
 
 @dataclass(frozen=True)
@@ -133,7 +143,7 @@ class TargetSpec:
     @classmethod
     def from_data(cls, data: ClientData) -> TargetSpec:
         """Return the shape and type of a dataset's targets. If it has no `target_shape`, each target is one value."""
-        features: Any = getattr(data, "input_dtype", np.float32)
+        features = get_input_dtype(data)
         masked = getattr(data, "has_masked_targets", False)
         shape = getattr(data, "target_shape", ())
         input_shape = tuple(getattr(data, "input_shape", ()))

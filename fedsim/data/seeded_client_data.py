@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ClientData, Examples, ScenarioError, rng
+from fedsim.core.data import get_own_test
 from fedsim.plugins.dataset_hash import as_array
 from fedsim.plugins.errors import format_error
 from fedsim.plugins.randomness import (
@@ -43,7 +44,7 @@ class SeededClientData:
         # These may be properties that draw random numbers, so they are read once, while the data are loaded.
         test = getattr(data, "test", None)
         self.test = None if test is None else _as_examples(test, "test")
-        own = getattr(data, "own_test", None) if part == "train" else None
+        own = get_own_test(data) if part == "train" else None
         self.own_test = None if own is None else SeededClientData(own, seed, "test")
 
     def __getattr__(self, name: str) -> Any:

@@ -18,6 +18,7 @@ from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Parameters
+from fedsim.core.data import get_input_dtype
 from fedsim.data import Partitioned
 from fedsim.models import Model
 from fedsim.models.modules.input_output_hooks import keep_requested_outputs, keeping_all_outputs
@@ -175,7 +176,7 @@ class ServerModel:
         )
 
     def _convert_inputs(self, x: npt.ArrayLike) -> npt.NDArray[Any]:
-        inputs = np.ascontiguousarray(x, getattr(self.data, "input_dtype", np.float32))
+        inputs = np.ascontiguousarray(x, get_input_dtype(self.data))
         if not len(inputs):
             raise ValueError("there are no examples")
         return inputs

@@ -1,4 +1,4 @@
-"""A program that mypy accepted with release 0.2 is still accepted."""
+"""A program that mypy accepted with release 0.2 is still accepted, while fedsim's own source is held to more."""
 
 import json
 import subprocess
@@ -37,6 +37,20 @@ Same().nbytes(sources(from_dict({})).__sizeof__())
 compare("scenario.yaml", ["fedavg"], seeds=2, client__lr=0.1).baseline.upper()
 compare("scenario.yaml", across={"client.lr": [0.1, 1]}, last=2).comparisons.keys()
 Same().whole("wrong")  # type: ignore[arg-type]
+scenario = from_dict({})
+options: tuple[float, list[int], str] = scenario.strategy.beta, scenario.model.hidden, scenario.data.path
+"""
+
+MISSPELLED = """
+from fedsim.core.strategy_traits import read_traits
+from fedsim.scenario import Scenario
+
+def read(scenario: Scenario) -> None:
+    print(scenario.strategy.stores_updates, scenario.model.name, scenario.data.num_clients)
+    scenario.strategy.no_such  # type: ignore[attr-defined]
+    scenario.model.no_such  # type: ignore[attr-defined]
+    scenario.data.no_such  # type: ignore[attr-defined]
+    read_traits(scenario.strategy).no_such  # type: ignore[attr-defined]
 """
 
 
@@ -61,9 +75,20 @@ def use_every_name():
 def test_mypy_knows_the_public_names_of_0_2(tmp_path):
     (tmp_path / "plugin.py").write_text(PLUGIN)
     (tmp_path / "names.py").write_text("\n".join(use_every_name()))
+    check_types(tmp_path, "plugin.py", "names.py")
+
+
+@pytest.mark.full
+@pytest.mark.slow
+def test_the_projects_settings_reject_a_misspelled_member_of_a_section(tmp_path):
+    (tmp_path / "misspelled.py").write_text(MISSPELLED)
+    check_types(tmp_path, "--config-file", Path(__file__).parents[2] / "pyproject.toml", "misspelled.py")
+
+
+def check_types(tmp_path, *arguments):
     # Only fedsim itself is read, which keeps this fast.
     (tmp_path / "fedsim").symlink_to(Path(fedsim.__file__).parent)
     options = ["--no-site-packages", "--follow-imports=silent", "--warn-unused-ignores", "--cache-dir=/dev/null"]
-    command = [sys.executable, "-m", "mypy", *options, "plugin.py", "names.py"]
+    command = [sys.executable, "-m", "mypy", *options, *arguments]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
+from fedsim.core.data import get_own_test
 from fedsim.core.rng import Mask
 from fedsim.data.partitioned import (
     Partitioned,
@@ -88,7 +89,7 @@ def _choose_examples(loaded: Partitioned, owners: Ints, fraction: float, seed: i
 
 def load_into_memory(data: ClientData, key: str) -> Partitioned:
     """Return any client data as a `Partitioned` with all training examples in memory. Errors name `key`."""
-    if not isinstance(data, SyntheticData) and getattr(data, "own_test", None) is not None:
+    if not isinstance(data, SyntheticData) and get_own_test(data) is not None:
         raise ScenarioError(
             f"{key}: cannot be used with custom client data that define `own_test`; remove `{key}` or `own_test`"
         )

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import TargetSpec
+from fedsim.core import ClientData, TargetSpec
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned
 from fedsim.task import Loss, choose_default_loss
@@ -60,7 +60,7 @@ def match_labels_to_head(data: Partitioned, names: Sequence[str], loss: Loss | N
     return _renumber_classes(data, numbers, values)
 
 
-def list_class_names(data: Any) -> list[str]:
+def list_class_names(data: ClientData) -> list[str]:
     """Return the class of each output of a classifier, or nothing if the examples have no single labels."""
     if data.target_shape:
         return []

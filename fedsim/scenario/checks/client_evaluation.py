@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.needs import has_server
+from fedsim.core.personalization import PersonalMethod
 from fedsim.data.traits import DataConfig
 from fedsim.metrics.registry import get_metric_definition
 from fedsim.models.config import Model
+from fedsim.participation.buffered.config import AnyServer, BufferedServer
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
-from fedsim.scenario.sections import EvaluationConfig
+from fedsim.scenario.sections import EarlyStoppingConfig, EvaluationConfig
 from fedsim.task import LearningTask
 
 CLIENTS_KEY = ("evaluate", "clients")
@@ -38,7 +38,7 @@ def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterat
 
 
 @register_check("evaluate.personal_lr")
-def check_fine_tuning_enabled(evaluate: EvaluationConfig, personal: Any) -> ProblemIterator:
+def check_fine_tuning_enabled(evaluate: EvaluationConfig, personal: PersonalMethod | None) -> ProblemIterator:
     """Reject a fine-tuning rate if no client fine-tunes."""
     if evaluate.personal_epochs is None and not (personal is not None and personal.fine_tune_epochs):
         yield (
@@ -66,12 +66,12 @@ def check_task_has_evaluation_metric(evaluate: EvaluationConfig, task: LearningT
 
 
 @register_check("evaluate.held_out")
-def reject_held_out_clients_in_async_replay(server: Any) -> ProblemIterator:
+def reject_held_out_clients_in_async_replay(server: AnyServer) -> ProblemIterator:
     """Reject reserving clients for evaluation if an asynchronous server replays a fixed list of client updates.
 
     That list already decides which clients train.
     """
-    if server is not None and (getattr(server, "file", None) or getattr(server, "arrivals", None)) is not None:
+    if isinstance(server, BufferedServer) and (server.file or server.arrivals) is not None:
         yield (
             ("evaluate", "held_out"),
             "cannot be combined with a fixed list of arrivals (server.arrivals or server.file); "
@@ -81,9 +81,15 @@ def reject_held_out_clients_in_async_replay(server: Any) -> ProblemIterator:
 
 @register_check("stop.metric")
 def check_early_stopping_per_client_metric(
-    evaluate: EvaluationConfig, stop: Any, personal: Any, model: Model, client: LocalTrainingConfig, strategy: Strategy
+    evaluate: EvaluationConfig,
+    stop: EarlyStoppingConfig,
+    personal: PersonalMethod | None,
+    model: Model,
+    client: LocalTrainingConfig,
+    strategy: Strategy,
 ) -> ProblemIterator:
     """Reject early stopping on a per-client metric if the evaluation that computes it is not enabled."""
+    assert stop.metric is not None
     metric = get_metric_definition(stop.metric)
     personalized = personal is not None or model.private_tensor_patterns or model.buffer_mode == "local"
     personalized = personalized or not has_server(strategy)

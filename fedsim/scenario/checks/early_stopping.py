@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from fedsim.core import Strategy
 from fedsim.core.needs import has_server
 from fedsim.data.traits import DataConfig
@@ -12,6 +10,7 @@ from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.features import list_traces
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.sections import EarlyStoppingConfig
 from fedsim.task import LearningTask
 
 
@@ -21,8 +20,9 @@ def _is_task_metric(name: str) -> bool:
 
 
 @register_check("stop.metric")
-def check_early_stopping_metric(stop: Any, task: LearningTask | None) -> ProblemIterator:
+def check_early_stopping_metric(stop: EarlyStoppingConfig, task: LearningTask | None) -> ProblemIterator:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
+    assert stop.metric is not None
     task_metrics = () if task is None else task.metrics or ()
     measured = {f"test_{metric.name}" for metric in task_metrics}
     message = explain_unrankable_metric(stop.metric)
@@ -41,7 +41,11 @@ def check_early_stopping_metric(stop: Any, task: LearningTask | None) -> Problem
 
 @register_check("stop")
 def check_stopping_quantity_is_measured(
-    stop: Any, data: DataConfig, strategy: Strategy, devices: Devices | None, participation: Participation
+    stop: EarlyStoppingConfig,
+    data: DataConfig,
+    strategy: Strategy,
+    devices: Devices | None,
+    participation: Participation,
 ) -> ProblemIterator:
     """Reject an early stopping condition on a quantity that the run never measures, such as simulated time."""
     quadratic = data.dataset == "quadratic"

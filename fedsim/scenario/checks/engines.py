@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.traits import DataConfig
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
-from fedsim.scenario.sections import DEFAULT_NODES
+from fedsim.scenario.sections import DEFAULT_NODES, Engine
 from fedsim.strategies.shorthands.fedprox import FedProx
 
 
 @register_check("engine.nodes")
-def check_node_count(data: DataConfig, engine: Any) -> ProblemIterator:
+def check_node_count(data: DataConfig, engine: Engine) -> ProblemIterator:
     """Reject an `engine.nodes` (the number of client groups) that exceeds the number of clients."""
-    if data.num_clients is not None and engine.nodes > data.num_clients:
+    if data.num_clients is not None and engine.nodes is not None and engine.nodes > data.num_clients:
         yield ("engine", "nodes"), f"must not exceed the number of clients ({data.num_clients}), got {engine.nodes}"
 
 
 @register_check("strategy.has_one_client_per_node")
-def require_node_per_client_for_flower(strategy: Strategy, data: DataConfig, engine: Any) -> ProblemIterator:
+def require_node_per_client_for_flower(strategy: Strategy, data: DataConfig, engine: Engine) -> ProblemIterator:
     """Require one node per client for Flower's built-in strategies, which treat each node as one client."""
     count = data.num_clients
     given = count if count is None else engine.nodes or min(DEFAULT_NODES, count)

@@ -21,7 +21,12 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.models.config import Model
 from fedsim.models.lora import find_lora
 from fedsim.models.traits import read_model_traits
+from fedsim.participation import Participation
+from fedsim.participation.buffered.config import AnyServer
+from fedsim.participation.devices import Devices
 from fedsim.participation.processes.trace import Trace, is_paced_by_training
+from fedsim.privacy.central import CentralPrivacy
+from fedsim.privacy.config import Privacy
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 
 Key = tuple[str, ...]
@@ -113,7 +118,7 @@ def _trains_both_factors(model: Model) -> bool:
     return method is not None and method.frozen_factor is None
 
 
-def _has_private_parameters(personal: Any) -> bool:
+def _has_private_parameters(personal: PersonalMethod | None) -> bool:
     if personal is None or personal.freezes:
         return False
     uses_default = personal.private is None or not personal.patterns_replace_default
@@ -131,38 +136,38 @@ def _freezes_factor_by_round(model: Model) -> bool:
     return method is not None and method.get_factor_frozen_in_round(1) is not None
 
 
-def list_traces(participation: Any) -> list[Trace]:
+def list_traces(participation: Participation) -> list[Trace]:
     """Return the traces in a `participation` section."""
     return [part for part in iterate_nested_participation_configs(participation) if isinstance(part, Trace)]
 
 
-def has_dropouts(participation: Any) -> bool:
+def has_dropouts(participation: Participation) -> bool:
     """Return whether the devices of any trace can leave during a round."""
     return any(trace.dropouts for trace in list_traces(participation))
 
 
-def has_ready_pace(participation: Any) -> bool:
+def has_ready_pace(participation: Participation) -> bool:
     """Return whether any trace has `pace: ready`."""
     return any(map(is_paced_by_training, list_traces(participation)))
 
 
-def _separates_trace(participation: Any) -> bool:
+def _separates_trace(participation: Participation) -> bool:
     return any(
         part.kind == "separation" and list_traces(part) for part in iterate_nested_participation_configs(participation)
     )
 
 
-def _derives_count_noise(privacy: Any) -> bool:
-    if privacy is None or privacy.kind != "central" or not privacy.noise:
+def _derives_count_noise(privacy: Privacy | None) -> bool:
+    if not isinstance(privacy, CentralPrivacy) or not privacy.noise:
         return False
     return privacy.adaptive is not None and privacy.adaptive.count_noise is None
 
 
-def _has_fixed_cohorts(participation: Any) -> bool:
+def _has_fixed_cohorts(participation: Participation) -> bool:
     return any(part.kind in ("schedule", "trace") for part in iterate_nested_participation_configs(participation))
 
 
-def _replays_buffers(server: Any, participation: Any, devices: Any) -> bool:
+def _replays_buffers(server: AnyServer | None, participation: Participation, devices: Devices | None) -> bool:
     if server is None or server.kind != "buffered":
         return False
     return _has_fixed_cohorts(participation) or (devices is not None and devices.can_drop_clients)

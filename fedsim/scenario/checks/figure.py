@@ -8,12 +8,13 @@ from fedsim.core import Strategy
 from fedsim.metrics.registry import check_metric_name
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.figure import Figure
 from fedsim.scenario.sections import EvaluationConfig
 
 
 @register_check("figure")
 def check_figure_metrics(
-    figure: Any, strategy: Strategy, compare: Any, across: Any, evaluate: EvaluationConfig
+    figure: Figure, strategy: Strategy, compare: tuple[Strategy, ...] | None, across: Any, evaluate: EvaluationConfig
 ) -> ProblemIterator:
     """Reject an unknown metric, unless a plugin may report it. Only the run shows what a plugin reports."""
     if evaluate.hooks or any(map(_has_plugin, (strategy, *(compare or ())))):

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from fedsim.core import LocalTrainingConfig, Rule, Strategy
 from fedsim.core.contracts import CorrectionContext
 from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.data.traits import DataConfig
+from fedsim.participation import Participation
 from fedsim.participation.named_groups import GroupsByName, check_named_groups
 from fedsim.scenario.checks.consistency import predict_environment
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.sections import MemoryOptions
 
 _LENGTH_KEYS = ("client.local_steps", "client.local_epochs")
 
@@ -26,7 +26,11 @@ def check_groups_fit_clients(data: DataConfig, groups: GroupsByName, pooled: boo
 
 @register_check("groups", for_each_strategy=True)
 def check_group_lengths(
-    groups: GroupsByName, client: LocalTrainingConfig, strategy: Strategy, participation: Any, memory: Any
+    groups: GroupsByName,
+    client: LocalTrainingConfig,
+    strategy: Strategy,
+    participation: Participation,
+    memory: MemoryOptions,
 ) -> ProblemIterator:
     """Hold a group's steps and epochs to the rules for those of `client`."""
     for name, group in groups.items():

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 from fedsim.core import LocalTrainingConfig, Strategy
+from fedsim.core.personalization import PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.fedavg import FedAvg
@@ -27,7 +27,7 @@ def check_hook_options_are_given_once(strategy: Strategy, client: LocalTrainingC
 
 
 @register_check("personal.has_own_rule", for_each_strategy=True)
-def check_strategy_is_replaceable(strategy: Strategy, personal: Any) -> ProblemIterator:
+def check_strategy_is_replaceable(strategy: Strategy, personal: PersonalMethod) -> ProblemIterator:
     """Reject a strategy that a personalization method would replace by its own rule."""
     if replace(FedAvg(), weights=strategy.weights) != strategy:
         yield ("strategy",), f"{personal.method} sends no parameters and has its own server side; use plain fedavg"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from fedsim.core import Strategy
 from fedsim.core.needs import collect_lacks
@@ -15,6 +14,7 @@ from fedsim.models.lora import find_lora
 from fedsim.models.lora.methods.base import CombiningMethod
 from fedsim.models.traits import read_model_traits
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.sections import ProbeConfig
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.shorthands.base import FedAvgWithHook
 
@@ -37,7 +37,7 @@ def check_number_of_lora_ranks(model: Model, data: DataConfig) -> ProblemIterato
 
 
 @register_check("model.lora", for_each_strategy=True)
-def check_strategy_of_lora_method(model: Model, strategy: Strategy, probe: Any) -> ProblemIterator:
+def check_strategy_of_lora_method(model: Model, strategy: Strategy, probe: ProbeConfig | None) -> ProblemIterator:
     """Require plain FedAvg for a method that combines the factors itself."""
     lora = find_lora(model)
     if lora is None or not isinstance(method := lora.method_implementation, CombiningMethod):

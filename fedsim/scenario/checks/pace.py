@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from fedsim.core import ScenarioError
-from fedsim.graphs.topology import EdgeList
+from fedsim.core import ScenarioError, Strategy
 from fedsim.participation import Participation
 from fedsim.participation.processes.trace import Trace, is_paced_by_training
 from fedsim.scenario.checks.features import has_ready_pace
@@ -30,10 +27,12 @@ def check_traces_agree(participation: Participation) -> ProblemIterator:
 
 
 @register_check("participation", for_each_strategy=True)
-def check_contacts_keep_pace(participation: Participation, strategy: Any) -> ProblemIterator:
+def check_contacts_keep_pace(participation: Participation, strategy: Strategy) -> ProblemIterator:
     """Reject `pace: ready` with gossip's timed contacts, which have a clock of their own."""
     if not has_ready_pace(participation):
         return
+    from fedsim.graphs.topology import EdgeList
+
     for path, config in walk_configs(strategy, ("strategy",)):
         if isinstance(config, EdgeList) and config.round_s is not None:
             text = "contacts advance by round_s in each round, so they would fall behind a trace with `pace: ready`"

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
 from typing import Any
 
-from fedsim.core import ClientHooks, Strategy
+from fedsim.core import ClientHooks, LocalTrainingConfig, Strategy
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.personalization import PersonalMethod
 from fedsim.core.privacy_kinds import read_privacy_kinds
@@ -21,6 +21,7 @@ from fedsim.privacy.pld import explain_missing_library
 from fedsim.scenario.checks.features import Key
 from fedsim.scenario.checks.needs import TAGS, walk_availability, walk_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.sections import ProbeConfig
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.shorthands.base import FedAvgVariant
@@ -47,7 +48,7 @@ def is_weighted_average(rule: Strategy | None) -> bool:
 
 
 @register_check("privacy")
-def check_privacy_options(privacy: Any, client: Any, probe: Any) -> ProblemIterator:
+def check_privacy_options(privacy: Privacy, client: LocalTrainingConfig, probe: ProbeConfig | None) -> ProblemIterator:
     """Reject settings under which a kind has no meaning, with or without accounting."""
     if probe is not None and (privacy.kind != "dp_sgd" or privacy.budget is not None):
         text = "it samples its own cohorts, and sees the updates before they are clipped and noised"
@@ -59,7 +60,7 @@ def check_privacy_options(privacy: Any, client: Any, probe: Any) -> ProblemItera
 
 
 @register_check("privacy")
-def check_accountant_is_installed(privacy: Any) -> ProblemIterator:
+def check_accountant_is_installed(privacy: Privacy) -> ProblemIterator:
     """Reject `accountant: pld` without its library. A stored run can be opened without it."""
     is_needed = privacy.accountant == "pld" and privacy.delta is not None and not is_loading_saved_scenario()
     if is_needed and (problem := explain_missing_library()):
@@ -67,7 +68,7 @@ def check_accountant_is_installed(privacy: Any) -> ProblemIterator:
 
 
 @register_check("privacy", for_each_strategy=True)
-def check_one_source_of_noise(privacy: Any, strategy: Strategy) -> ProblemIterator:
+def check_one_source_of_noise(privacy: Privacy, strategy: Strategy) -> ProblemIterator:
     """Reject the older keys of central privacy beside the section."""
     for key in ("server_noise", "dp_delta"):
         if isinstance(strategy, FedAvg) and getattr(strategy, key):

@@ -15,6 +15,7 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.participation import Participation
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.checks.triggers import ProblemIterator, get_dry_run_client_count, register_check
+from fedsim.scenario.sections import ProbeConfig
 
 ADAPTS_TO_UPDATES = (
     "adapts to the clients' updates, which strategies in probe.family do not receive; probe it in its own run"
@@ -55,7 +56,7 @@ def explain_unsupported_probe(rule: Rule, population: Population, params: Parame
 
 
 @register_check("probe")
-def check_strategy_supports_probe(probe: Any, strategy: Strategy) -> ProblemIterator:
+def check_strategy_supports_probe(probe: ProbeConfig, strategy: Strategy) -> ProblemIterator:
     """Check that the probe can estimate the bias and variance of the scenario's own strategy."""
     if not isinstance(strategy, Rule) or strategy.has_client_models:  # The declared needs reject these.
         return
@@ -70,13 +71,13 @@ def check_strategy_supports_probe(probe: Any, strategy: Strategy) -> ProblemIter
 
 
 @register_check("probe.family")
-def check_additional_probed_strategies(probe: Any) -> ProblemIterator:
+def check_additional_probed_strategies(probe: ProbeConfig) -> ProblemIterator:
     """Check the strategies under `probe.family`, whose bias and variance are estimated besides the run's own.
 
     These strategies do not train any clients. They are evaluated on the client updates of the actual run, so they must
     be linear in those updates and must not use a client drift correction.
     """
-    for number, rule in enumerate(probe.family):
+    for number, rule in enumerate(probe.family or ()):
         reason = ""
         if not isinstance(rule, Rule):
             reason = "has no server update to probe"
@@ -87,7 +88,7 @@ def check_additional_probed_strategies(probe: Any) -> ProblemIterator:
         elif not _has_plugin(rule) and _rule_needs_update_dot_products(rule):
             reason = ADAPTS_TO_UPDATES
         if reason:
-            yield ("probe", "family", str(number), "name"), f"{rule.name} {reason}"
+            yield ("probe", "family", str(number), "name"), f"{read_traits(rule).name} {reason}"
 
 
 def _has_plugin(rule: Rule) -> bool:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from fedsim.attacks import Attack
 from fedsim.core import EnvironmentInfo, Strategy
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
-from fedsim.participation.buffered.config import BufferedServer
+from fedsim.participation.buffered.config import AnyServer, BufferedServer
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.scenario.checks.consistency import run_section_validation_method
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -26,7 +25,7 @@ def check_attack_fits_client_count(data: DataConfig, attack: Attack) -> ProblemI
 
 
 @register_check("strategy.root_examples", for_each_strategy=True)
-def check_root_examples(strategy: Strategy, server: Any) -> ProblemIterator:
+def check_root_examples(strategy: Strategy, server: AnyServer) -> ProblemIterator:
     """Reject two different numbers of examples for the server."""
     count = read_traits(strategy).num_server_examples
     if server.examples is not None and count not in (None, ROOT_EXAMPLES, server.examples):
@@ -35,7 +34,7 @@ def check_root_examples(strategy: Strategy, server: Any) -> ProblemIterator:
 
 @register_check("strategy", for_each_strategy=True)
 def check_rule_gets_enough_rows(
-    data: DataConfig, strategy: Strategy, participation: Participation, server: Any, attack: Attack | None
+    data: DataConfig, strategy: Strategy, participation: Participation, server: AnyServer, attack: Attack | None
 ) -> ProblemIterator:
     """Reject a robust rule that would skip every step."""
     if isinstance(strategy, RobustRule) and data.num_clients is not None:
@@ -46,7 +45,9 @@ def check_rule_gets_enough_rows(
             yield ("strategy", problem[0]), problem[1]
 
 
-def list_row_counts(rule: RobustRule, participation: Participation, server: Any, num_clients: int, added: int) -> range:
+def list_row_counts(
+    rule: RobustRule, participation: Participation, server: AnyServer, num_clients: int, added: int
+) -> range:
     """Return the numbers of rows that a rule may get, with `added` attackers in every cohort. Empty if unknown."""
     if rule.stores_updates:
         return range(num_clients, num_clients + 1)

@@ -8,6 +8,7 @@ from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Rule, Strategy
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
+from fedsim.participation.buffered.config import BufferedServer
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.scenario.checks.consistency import predict_environment, run_section_validation_method
@@ -20,7 +21,7 @@ ALL_ROUNDS = 10**9
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_async_server_fits_client_count(data: DataConfig, server: Any, folder: str) -> ProblemIterator:
+def check_async_server_fits_client_count(data: DataConfig, server: BufferedServer, folder: str) -> ProblemIterator:
     """Check that an asynchronous server's settings need no more clients than exist.
 
     This covers the number of clients that train concurrently, and the client IDs in `server.arrivals`.
@@ -30,14 +31,14 @@ def check_async_server_fits_client_count(data: DataConfig, server: Any, folder: 
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_async_schedule_covers_all_rounds(server: Any, rounds: int) -> ProblemIterator:
+def check_async_schedule_covers_all_rounds(server: BufferedServer, rounds: int) -> ProblemIterator:
     """Check that an asynchronous server's fixed schedule (`server.arrivals`) has a step for each round of the run."""
     if server.arrivals is not None and rounds > len(server.arrivals):
         yield ("rounds",), f"must not exceed the {len(server.arrivals)} server steps of server.arrivals, got {rounds}"
 
 
 @register_check(BUFFERED_TRIGGER)
-def check_async_faults(server: Any, faults: Faults | None) -> ProblemIterator:
+def check_async_faults(server: BufferedServer, faults: Faults | None) -> ProblemIterator:
     """Reject injected faults that lose every update."""
     if faults is None or not server.simulates_update_arrival_times:
         return
@@ -50,7 +51,7 @@ def check_async_faults(server: Any, faults: Faults | None) -> ProblemIterator:
 def check_async_update_buffer_can_fill(
     seed: int,
     data: DataConfig,
-    server: Any,
+    server: BufferedServer,
     participation: Participation,
     devices: Devices | None,
     client: LocalTrainingConfig,
@@ -71,7 +72,7 @@ def check_async_update_buffer_can_fill(
 
 
 @register_check(BUFFERED_TRIGGER, for_each_strategy=True)
-def check_strategy_supports_async(server: Any, strategy: Strategy) -> ProblemIterator:
+def check_strategy_supports_async(server: BufferedServer, strategy: Strategy) -> ProblemIterator:
     """Reject an asynchronous server with a strategy that needs per-round probabilities."""
     if not isinstance(strategy, Rule):
         return

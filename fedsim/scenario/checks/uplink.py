@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from fedsim.compression import Codec
 from fedsim.data.traits import DataConfig
 from fedsim.models.config import Model
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -12,7 +11,7 @@ LINEAR_MODELS = ("linear", "linear-regression")
 
 
 @register_check("uplink.weights")
-def check_error_feedback_client_weights(uplink: Any, data: DataConfig, model: Model) -> ProblemIterator:
+def check_error_feedback_client_weights(uplink: Codec, data: DataConfig, model: Model) -> ProblemIterator:
     """Check that compression with weighted error feedback (EF21-W) has a weight for every client."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):

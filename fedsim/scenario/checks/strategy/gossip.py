@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedsim.compat.name_clashes import read_option
 from fedsim.compat.signatures import find_own_callers, get_function, list_users_members
+from fedsim.compression import Codec
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -36,7 +37,7 @@ def check_tracking_uses_plain_sgd(strategy: Strategy, client: LocalTrainingConfi
 
 
 @register_check("uplink", for_each_strategy=True)
-def check_compressed_gossip(strategy: Strategy, uplink: Any) -> ProblemIterator:
+def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> ProblemIterator:
     """Reject what the public copies of CHOCO-SGD replace or cannot follow."""
     if not is_gossip(strategy) or uplink is None:
         return

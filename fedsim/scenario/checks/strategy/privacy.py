@@ -10,6 +10,7 @@ from fedsim.core.client_hooks import overrides
 from fedsim.core.strategy_traits import read_traits
 from fedsim.models.config import Model
 from fedsim.models.traits import read_model_traits
+from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.bernoulli import Bernoulli
@@ -77,14 +78,14 @@ def check_every_sampled_client_replies(
 
 @register_check("strategy.dp_delta", for_each_strategy=True)
 def check_accountant_assumptions(
-    strategy: Strategy, participation: Any, client: LocalTrainingConfig, model: Model
+    strategy: Strategy, participation: Participation, client: LocalTrainingConfig, model: Model
 ) -> ProblemIterator:
     """Reject settings for which the reported privacy budget (epsilon) would not be a valid bound."""
     yield from ((DELTA_KEY, text) for text in find_unmet_privacy_assumptions(strategy, participation, client, model))
 
 
 def find_unmet_privacy_assumptions(
-    strategy: Strategy, participation: Any, client: LocalTrainingConfig, model: Model
+    strategy: Strategy, participation: Participation, client: LocalTrainingConfig, model: Model
 ) -> Iterator[str]:
     """Yield an error message for each assumption of the privacy accountant that a scenario violates."""
     yield from _check_client_sampling_for_privacy(strategy, participation)
@@ -165,13 +166,13 @@ def _find_stateful_client_option(client: LocalTrainingConfig) -> str | None:
     return "work" if isinstance(client.work, PluginConfig) else None
 
 
-def _check_client_sampling_for_privacy(strategy: Strategy, participation: Any) -> Iterator[str]:
+def _check_client_sampling_for_privacy(strategy: Strategy, participation: Participation) -> Iterator[str]:
     supported = "needs participation of kind full, uniform, or bernoulli with one probability for all clients"
     by_participants = read_traits(strategy).normalise == "participants"
     kind = type(participation)  # Subclasses do not count, because they can sample in any way.
     if kind not in (Full, Uniform, Bernoulli):
         yield f"{supported}; got {participation.kind}"
-    elif kind is Bernoulli:
+    elif isinstance(participation, Bernoulli):
         p = participation.probabilities
         if not (isinstance(p, float | int) or (isinstance(p, tuple | list) and len(set(p)) == 1)):
             yield f"{supported}; in this scenario, the probabilities differ"
