@@ -20,8 +20,10 @@ from fedsim.clients.device_arrays import CPU, Array, TrainingDevice
 from fedsim.clients.lasting_rows import mark_lasting, try_to_keep
 from fedsim.clients.storage_formats import ClientVectorStorageFormat, Ids, MemoryType, Rows
 
-BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
-"""Storage for vectors is allocated in blocks of at most this many bytes and this many rows."""
+# Storage for vectors is allocated in blocks of at most this many bytes and this many rows.
+BLOCK_BYTES = 16 * 2**20
+BLOCK_ROWS = 4096
+
 _NO_ROW = np.empty((0, 0), np.float32)
 Slots = list[int]
 SlotsByClient = dict[int, int]

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.recent_variance import OVERSTATED, is_overstated
 from fedsim.engine.experiment.variance_estimate import declare_design
@@ -80,7 +81,7 @@ def _find_doubt_in_rounds(experiment: Experiment, plan: EstimateSamplingVariance
     if experiment.scenario.faults is None and any(crashes.values()):
         return UNPLANNED_FAILURES
     # A rule that skips an empty round also leaves out the constant part of its update.
-    least = 2 if plan.form == "mean" else int(getattr(experiment.rule, "on_empty", None) == "skip")
+    least = 2 if plan.form == "mean" else int(read_traits(experiment.rule).on_empty == "skip")
     if sum(size < least for size in sizes.values()) > MAX_SMALL_COHORTS * len(sizes):
         cohorts = "fewer than two participants" if least == 2 else "no participant"
         doubt = f"over {MAX_SMALL_COHORTS:.0%} of the rounds had {cohorts}, and the estimate leaves out what they add"
