@@ -4,14 +4,11 @@ site_description: A reproducible federated learning simulator.
 strict: true
 use_directory_urls: false # pages can be opened from a folder, without a server
 exclude_docs: |
-  reference.py
-  papers.py
-  misses.py
-  rare_clients.py
-  architecture.py
-  api.py
+  /*.py
   __pycache__/
   assets/katex/README.md
+not_in_nav: /cards/reports/
+hooks: [docs/mkdocs_hooks.py]
 theme:
   name: material
   font: false # the site works offline
@@ -166,3 +163,6 @@ nav:
       - Older releases:
           - Differences between releases: reference/releases.md
           - Results of older releases: reference/older-results.md
+  - Reports:
+      - The benchmark of rare clients: cards/benchmark.md
+      - Published numbers: cards/published-numbers.md

@@ -295,7 +295,7 @@ def test_saved_verdicts_follow_from_the_saved_trials(name):
             tried = [trial["values"] for trial in trials if trial["label"] == choice["label"]]
             bracketed.append(all(is_closed(key, choice["values"], tried) for key in choice["values"]))
             assert (verdicts[choice["label"]] == "bracketed") == bracketed[-1], choice
-    assert f"{sum(bracketed)} of {len(bracketed)}" in (docs / "explanation/rare-clients.md").read_text()
+    assert f"{sum(bracketed)} of {len(bracketed)}" in (docs.parent / "scenarios/cards/benchmark.md").read_text()
 
 
 @pytest.mark.parametrize(
@@ -335,7 +335,7 @@ def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(na
 @pytest.mark.usefixtures("stand_ins")
 def test_benchmark_takes_a_trace_as_its_page_says() -> None:
     Path("phones.csv").write_text("client,start_s,end_s\n" + "".join(f"{k},0,99999\n" for k in range(300)))
-    page = (Path(__file__).parents[2] / "docs/explanation/rare-clients.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/paper-reproductions.md").read_text()
     command = page.partition("--out runs/phones")[2].partition("```")[0].replace("\\\n", " ")
     scenario = load_paper_reproduction_card("rare-clients-fashion", shlex.split(command)[1::2], quick=True)
     assert (scenario.participation.kind, scenario.probe, scenario.rounds) == ("trace", None, 16)

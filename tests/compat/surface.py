@@ -117,7 +117,7 @@ def _exported(tree: Path) -> Iterator[str]:
 
 def _documented(tree: Path) -> Iterator[str]:
     examples = [path for suffix in ("py", "md", "ipynb") for path in (tree / "examples").rglob(f"*.{suffix}")]
-    for path in (tree / "README.md", *(tree / "docs").rglob("*.md"), *examples):
+    for path in (tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("scenarios/**/*.md"), *examples):
         text = path.read_text()
         for statement in re.findall(rf"from {DOTTED} import (?:\([^)]*\)|[\w, ]*\w)", text):
             with suppress(SyntaxError):

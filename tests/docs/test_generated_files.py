@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.system.json_records import format_json_records
+from tests.docs.test_pages import PAGES
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = [ROOT / "scenarios/schema.json", *sorted(ROOT.glob("docs/cards/*.json"))]
@@ -30,6 +31,6 @@ def test_generated_files_are_marked():
     patterns = [line.split()[0] for line in lines if line.endswith(" linguist-generated")]
     assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
     marked = {path for pattern in patterns for path in ROOT.glob(pattern)}
-    pages = {path for path in ROOT.glob("docs/**/*.md") if "Do not edit" in path.read_text("utf-8")[:400]}
+    pages = {path for path in PAGES if "Do not edit" in path.read_text("utf-8")[:400]}
     assert {path for path in marked if path.suffix == ".md"} == pages
     assert marked >= set(DOCUMENTS)

@@ -24,7 +24,8 @@ from fedsim.scenario.config_types import get_values_allowed_by_annotation
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md"), *DOCS.rglob("*.md")])
+PATTERNS = ("*.md", "examples/*/README.md", "docs/**/*.md", "scenarios/cards/**/*.md")
+PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 
 
 def read_code_blocks(page: Path, language: str) -> list[str]:

@@ -271,4 +271,4 @@ def test_the_manuals_table_of_the_phones_follows_from_its_scores(method):
         # Bonferroni's correction covers two costs and their difference, for two methods.
         low, high = stats.ttest_1samp(gains, 0).confidence_interval(1 - 0.05 / 6)
         cells += [f"{gains.mean():+.3f}", f"[{low:+.3f},", f"{high:+.3f}]"]
-    assert cells in [line.split() for line in (docs / "explanation/rare-clients.md").read_text().splitlines()]
+    assert cells in [line.split() for line in (docs.parent / "scenarios/cards/benchmark.md").read_text().splitlines()]
