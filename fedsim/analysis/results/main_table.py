@@ -211,7 +211,10 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
-    table.notes.extend(list_caveats(table.settings, *(measure.metric for measure in measures), *update_error, GENERAL))
+    budgets = [measure.budget[0] for measure in measures if measure.budget is not None]
+    table.notes.extend(
+        list_caveats(table.settings, *budgets, *(measure.metric for measure in measures), *update_error, GENERAL)
+    )
     return table
 
 

@@ -14,7 +14,7 @@ from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import describe_rounds, is_estimate
-from fedsim.analysis.results.x_axis import get_metric_for_axis, measure_spending
+from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, measure_spending
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range, get_display_name
 from fedsim.metrics.validity import NOT_MEASURED
@@ -126,6 +126,8 @@ class Measure:
         """The heading of the measure's columns."""
         name = self.runs.get_title(self.metric)
         title = name if self.target is None else f"rounds to {name} {self.target:.10g}"
+        if self.budget is not None and list_time_caveats(self.runs, self.budget[0]):
+            title += ", at an unreliable time"
         return title + note_training_examples(self.metric, self.runs.runs)
 
     @property
