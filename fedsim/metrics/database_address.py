@@ -1,7 +1,12 @@
-"""Parse and display the address of the results database (the store), which is a file path or a URL."""
+"""Parse and display the address of the results database (the store), which is a file path or a URL.
+
+Stored files have `***` in place of a URL's password. Such a URL connects with the password that this process was given
+for it, or else with that of PGPASSWORD or ~/.pgpass.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 from sqlalchemy import URL, make_url
@@ -9,7 +14,10 @@ from sqlalchemy.exc import ArgumentError
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
+from fedsim.metrics.passwords import hide_address_password
 from fedsim.system.files import check_path_is_valid
+
+_given_addresses: dict[str, str] = {}
 
 
 def parse_store_address(store: str | Path, start: str = "") -> URL:
@@ -32,17 +40,26 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
     if isinstance(store, Path) or "://" not in store:
         return URL.create("sqlite", database=_resolve_database_path(store, start))
     try:
-        url = make_url(store)
+        url = make_url(restore_password(store))
     except (ArgumentError, ValueError) as error:
-        raise ScenarioError(f"metrics.store: {store!r} is not a URL; {allowed}") from error
+        raise ScenarioError(f"metrics.store: {hide_address_password(store)!r} is not a URL; {allowed}") from error
     kind = url.get_backend_name()
     if kind in ("postgresql", "postgres"):
-        return url.set(drivername="postgresql+psycopg")
+        if (hidden := hide_address_password(store)) != store:
+            _given_addresses[hidden] = store
+        password = None if url.password == "***" else url.password
+        query = {name: value for name, value in url.query.items() if value != "***"}
+        return URL.create("postgresql+psycopg", url.username, password, url.host, url.port, url.database, query)
     if kind != "sqlite":
         raise ScenarioError(f"metrics.store: the database type {kind!r} is not supported; {allowed}")
     if url.database in (None, "", ":memory:"):
         raise ScenarioError(f"metrics.store: an in-memory database would be lost when the run ends; {allowed}")
     return url.set(database=_resolve_database_path(str(url.database), start))
+
+
+def restore_password(address: str) -> str:
+    """Return a stored address with its password, if this process knows it."""
+    return _given_addresses.get(address, address)
 
 
 def _resolve_database_path(path: str | Path, start: str) -> str:
@@ -57,4 +74,12 @@ def get_sqlite_file(url: URL) -> Path | None:
 def hide_password(url: URL) -> str:
     """Return a database's address for display, without the password."""
     file = get_sqlite_file(url)
-    return url.render_as_string(hide_password=True).replace("+psycopg", "") if file is None else str(file)
+    return hide_address_password(url.render_as_string().replace("+psycopg", "")) if file is None else str(file)
+
+
+def identify_database(address: str) -> str:
+    """Return a text that is equal for two results of `hide_password` if only one of them had a password."""
+    with suppress(ArgumentError, ValueError):
+        url = make_url(address).difference_update_query(["password", "sslpassword"])
+        return url.render_as_string().replace(":***@", "@")
+    return address

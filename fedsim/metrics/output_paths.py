@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.run_files import METADATA_FILE
+from fedsim.metrics.passwords import hide_address_password
 
 
 class OriginalRunPaths(NamedTuple):
@@ -60,7 +61,7 @@ def locate_moved_output_path(path: Path, before: str, run_folder: Path) -> Path:
 
 
 def resolve_run_database_address(run_folder: Path, given: str | None, home: Path | None = None) -> str:
-    """Return the address of a run's results database: an absolute file path or the URL of a server.
+    """Return the address of a run's results database: an absolute path, or a URL whose password is hidden.
 
     `given` is the address from the scenario key `metrics.store`. If that key is not set, the database is the file
     `fedsim.db` in a default folder. The default folder is `home` if given, and otherwise the run folder's parent.
@@ -70,7 +71,7 @@ def resolve_run_database_address(run_folder: Path, given: str | None, home: Path
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
     file = get_sqlite_file(parse_store_address(given, OriginalRunPaths.read(run_folder).working))
-    return given if file is None else str(resolve_output_path(str(file), run_folder))
+    return hide_address_password(given) if file is None else str(resolve_output_path(str(file), run_folder))
 
 
 def locate_database_from_summary(run_folder: Path, summary: Mapping[str, Any]) -> str | None:

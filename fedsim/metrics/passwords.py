@@ -26,6 +26,20 @@ def hide_passwords(text: str) -> str:
     return _IN_QUERY.sub(r"\1***", _AFTER_USER.sub(r"\1***@", text))
 
 
+def hide_address_password(address: str) -> str:
+    """Replace the password of a single URL, which may contain spaces.
+
+    >>> hide_address_password("postgresql://me:two words@db/lab"), hide_address_password("my runs/lab.db")
+    ('postgresql://me:***@db/lab', 'my runs/lab.db')
+    """
+    return hide_passwords(address.replace(" ", "\0")).replace("\0", " ") if "://" in address else address
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error in one line, without passwords and without the statement that SQLAlchemy adds."""
+    return hide_passwords(" ".join(str(vars(error).get("orig") or error).split()))
+
+
 def hide_nested_passwords(value: Any) -> Any:
     """Replace the passwords in all strings of nested mappings and lists."""
     if isinstance(value, str):

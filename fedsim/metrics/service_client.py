@@ -12,6 +12,7 @@ from typing import Any
 from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 from fedsim.core.errors import ScenarioError
+from fedsim.metrics.passwords import hide_address_password
 
 TOKEN_ENV = "FEDSIM_TOKEN"
 EVENTS_ROUTE = "/api/events"
@@ -162,7 +163,7 @@ def parse_service_url(url: str, option: str = "metrics.service") -> SplitResult:
     except ValueError:
         is_valid = False
     if not is_valid or parts.username or parts.query or parts.fragment or not url.isprintable() or " " in url:
-        raise ScenarioError(f"{option}: {url!r} is not a valid address; use http://HOST:PORT")
+        raise ScenarioError(f"{option}: {hide_address_password(url)!r} is not a valid address; use http://HOST:PORT")
     return parts
 
 

@@ -21,6 +21,7 @@ from fedsim.core.run_files import (
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
+from fedsim.scenario.serialization import hide_store_password
 from fedsim.system.files import atomic_write
 
 KERNEL_RULES = 2
@@ -70,7 +71,7 @@ def write_run_metadata(
         "run": run,
         "began": output_paths.OriginalRunPaths.read(folder, home),
         "folder": os.path.abspath(home or folder),
-        "scenario": to_mapping(scenario),
+        "scenario": to_mapping(hide_store_password(scenario)),
         "scenario_hash": hash,
         "cpu_kernel": kernel,
         "native_library": library,

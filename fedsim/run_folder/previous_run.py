@@ -18,6 +18,7 @@ from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
 )
+from fedsim.metrics.passwords import hide_address_password
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.formats.rounds import count_complete_rounds
 from fedsim.run_folder.metadata import (
@@ -218,6 +219,9 @@ def describe_scenario_differences(before: Mapping[str, Any], after: Mapping[str,
         left = before.get(key)
         right = after.get(key)
         full_key = f"{path}.{key}" if path else key
+        if full_key == "metrics.store":
+            left = left and hide_address_password(left)
+            right = right and hide_address_password(right)
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield from describe_scenario_differences(left, right, full_key)
         # Comparing `repr` makes NaN equal to NaN.

@@ -14,6 +14,7 @@ from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.serialization import get_config_options
+from fedsim.metrics.passwords import hide_address_password
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PluginNameWithObject, PythonObjectInScenario
 from fedsim.scenario import yaml_reader as document
@@ -209,7 +210,7 @@ def _format_override(option: str | tuple[str, Any]) -> str:
     ('metrics.store=postgresql://***@host/runs', 'seed=-1')
     """
     text = option if isinstance(option, str) else f"{option[0]}={format_value(option[1])}"
-    text = re.sub(r"://[^/\s]*@", "://***@", text)
+    text = re.sub(r"://[^/\s]*@", "://***@", hide_address_password(text))
     return (
         escape_control_characters(text if len(text) <= MAX_OVERRIDE_LENGTH else f"{text[:MAX_OVERRIDE_LENGTH]}...")
         or "''"

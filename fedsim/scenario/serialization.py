@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from dataclasses import replace
 from typing import Any
 
 import yaml
 
 from fedsim.core.config.serialization import serialize_config_value
+from fedsim.metrics.passwords import hide_address_password
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.yaml_reader import parse_scalar
 
@@ -89,6 +91,14 @@ def dump(scenario: Scenario) -> str:
     """
     mapping = {key: value for key, value in serialize_config_value(scenario, preset=False).items() if value is not None}
     return yaml.dump(mapping, Dumper=_ScenarioYamlDumper, sort_keys=False, allow_unicode=True, width=110)
+
+
+def hide_store_password(scenario: Scenario) -> Scenario:
+    """Return a scenario as a run's files hold it, with `***` for the password of its database."""
+    store = scenario.metrics.store
+    if store is None or (hidden := hide_address_password(store)) == store:
+        return scenario
+    return replace(scenario, metrics=replace(scenario.metrics, store=hidden))
 
 
 def slugify(name: str) -> str:

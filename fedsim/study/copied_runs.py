@@ -19,7 +19,6 @@ from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import FedsimError
 from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
-from fedsim.metrics.database_address import hide_password
 from fedsim.metrics.events import new_run_id
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.run_folder.checksums import find_damaged_files
@@ -32,6 +31,7 @@ from fedsim.run_folder.state import has_lock_file, has_undelivered_events
 from fedsim.scenario import Scenario, scenario_hash
 from fedsim.store.copying import find_folders_by_scenario_hash
 from fedsim.store.database import Store
+from fedsim.store.schema import StoreError
 from fedsim.study.run_execution import (
     DATABASE_FILE,
     ExecutableRun,
@@ -66,7 +66,7 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
         ):
             try:
                 copied[index] = _copy_run(original, targets[index], jobs[index].folder, pending[index])
-            except (OSError, SQLAlchemyError, FedsimError) as error:
+            except (OSError, SQLAlchemyError, StoreError, FedsimError) as error:
                 log.warning("%s: could not be copied, so it is trained again: %s", original, error)
                 shutil.rmtree(jobs[index].folder, ignore_errors=True)
     # A diverged run stays a job, which reports the stored result without training.
@@ -146,7 +146,6 @@ def _has_same_data(folder: Path, planned: PlannedRun, hashes: list[tuple[object,
 
 def _copy_run(original: Path, address: str, folder: Path, scenario: Scenario) -> RunResult:
     with Store(address, busy_s=10.0) as target:
-        store = hide_password(target.url) if "://" in address else address
-        summary = copy_finished_run(original, folder, new_run_id(), scenario, store)
+        summary = copy_finished_run(original, folder, new_run_id(), scenario, address)
         target.write(read_folder(folder).list_events())
     return RunResult(folder, summary["status"], summary, was_reused=True)

@@ -36,6 +36,7 @@ from fedsim.run_folder.plugin_files import copy_plugin_sources
 from fedsim.run_folder.state import has_undelivered_events
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump
+from fedsim.scenario.serialization import hide_store_password
 from fedsim.store.missing_rounds import find_missing_rounds, format_database_gap_warning, resend_rounds_to_database
 from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
 
@@ -53,7 +54,7 @@ class RunOutputs:
         destination: Path | None,
         catalog: MetricCatalog,
     ) -> None:
-        self._scenario = scenario
+        self._scenario = hide_store_password(scenario)
         self._folder = folder
         self._run = run
         self._hash = hash
@@ -150,13 +151,18 @@ class RunOutputs:
 
     def _resend_lost_rounds(self, notice: Callable[[str, str], None]) -> int | None:
         """Return how many rounds the database had lost, or None if it does not answer."""
-        self.recorder.flush()
+        is_flushed = self.recorder.flush()
         if self._destination is not None:
             return 0
+        if not is_flushed:
+            return None
+        # Rounds that wait in the spool are not lost, but earlier ones may be.
+        is_spooling = has_undelivered_events(self._folder.path)
         rounds = read_round_events(self._run, self._folder.path)
         missing = find_missing_rounds(self.store, self._run, rounds)
         if missing:
-            notice(format_database_gap_warning(self.store, len(missing)), "store")
+            if not is_spooling:
+                notice(format_database_gap_warning(self.store, len(missing)), "store")
             for event in missing:
                 self.recorder.emit(event)
         return None if missing is None else len(missing)

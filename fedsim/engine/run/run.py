@@ -30,6 +30,7 @@ from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
+from fedsim.metrics.database_address import restore_password
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.validity import is_global_model_untrained
@@ -104,7 +105,7 @@ class Run:
     @classmethod
     def from_session(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
         """Create the result object of a finished run from its summary and the `RunSession` that executed it."""
-        run = cls(session.run_id, session.folder.path.absolute(), session.outputs.store, summary)
+        run = cls(session.run_id, session.folder.path.absolute(), restore_password(session.outputs.store), summary)
         if "model.name" in find_plugins(session.scenario):
             vars(run)[_MODEL] = session.scenario.model
         return run
@@ -335,7 +336,7 @@ def open_run(folder: str | os.PathLike[str]) -> Run:
         summary |= {"status": UNFINISHED, "final": {}}
     configured = (read_settings(path).get("metrics") or {}).get("store")
     store = locate_database_from_summary(path, summary) or resolve_run_database_address(path, configured)
-    return Run(run, path, store, summary)
+    return Run(run, path, restore_password(store), summary)
 
 
 def execute_run(
@@ -511,7 +512,7 @@ def open_existing_run(
             if summary.get("store") and options.get("destination") is None:
                 resend_rounds_to_database(store, *_rebuild_run_events(previous, folder.path, store, summary))
             remove_results_backup(folder.path)  # A process may have been killed just before it removed the backup.
-            yield Run(previous.run_id, folder.path.absolute(), store, summary)
+            yield Run(previous.run_id, folder.path.absolute(), restore_password(store), summary)
             return
         require_cuda_if_requested(scenario.engine)
         require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
