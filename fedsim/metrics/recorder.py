@@ -88,13 +88,13 @@ class RunEventRecorder:
         """Wait until every sink (destination for metrics) has processed all events that the run has emitted so far.
 
         The database has then stored the events durably. Call this before committing a checkpoint, because a resumed run
-        does not emit the earlier events again. Return False if a sink did not finish in time.
+        does not emit the earlier events again. Return False if a sink did not finish in time. Its time counts from
+        the first call that it has not answered, so a sink that hangs delays only one checkpoint.
         """
-        deadline = time.monotonic() + timeout_s
         barriers = [thread.add_flush_marker() for thread in self._threads]
         if self._log is not None:
             self._log.flush_to_disk()
-        return all(barrier.wait(max(0.0, deadline - time.monotonic())) for barrier in barriers)
+        return all(barrier.wait(max(0.0, since + timeout_s - time.monotonic())) for barrier, since in barriers)
 
     def close(self, timeout_s: float = 10.0) -> bool:
         """Deliver a run's remaining metric events to the sinks (destinations for metrics), and close the sinks.
@@ -134,6 +134,8 @@ class _SinkThread:
         self._batch: list[Event] = []
         self._disabled = False
         self._stopped = False
+        self._is_abandoned = False
+        self._oldest_marker: tuple[threading.Event, float] | None = None
         name = type(sink).__name__
         # a sink that hangs must not keep the process alive
         self._thread = threading.Thread(target=self._run, name=f"fedsim-{name}", daemon=True)
@@ -147,14 +149,17 @@ class _SinkThread:
         if self._queue.qsize() >= MAX_BATCH_EVENTS:
             self._wake_up.set()
 
-    def add_flush_marker(self) -> threading.Event:
+    def add_flush_marker(self) -> tuple[threading.Event, float]:
+        """Return the marker, and since when the sink has been waited for."""
         passed = threading.Event()
+        if self._oldest_marker is None or self._oldest_marker[0].is_set():
+            self._oldest_marker = (passed, time.monotonic())
         if self._stopped:
             passed.set()
         else:
             self._queue.put(passed)
             self._wake_up.set()
-        return passed
+        return passed, self._oldest_marker[1]
 
     def stop(self) -> None:
         if not self._stopped:
@@ -163,9 +168,12 @@ class _SinkThread:
             self._wake_up.set()
 
     def join(self, deadline: float) -> bool:
+        if self._is_abandoned:
+            return False
         self._thread.join(max(0.0, deadline - time.monotonic()))
         if not self._thread.is_alive():
             return True
+        self._is_abandoned = True
         # The sink may have written its current batch already. Repeating it is safe, because events are idempotent.
         undelivered = [
             *self._batch,

@@ -5,21 +5,24 @@ from __future__ import annotations
 import logging
 import os
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
+from math import inf
 from pathlib import Path
 
 from sqlalchemy import URL
 
-from fedsim.metrics.database_address import get_sqlite_file, hide_password, parse_store_address
+from fedsim.metrics.database_address import get_sqlite_file, hide_password, identify_database, parse_store_address
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.spooled import SpoolingSink
+from fedsim.metrics.sinks.spooled import ReceiverBusyError, SpoolingSink
 from fedsim.metrics.sinks.tracker_helpers import check_tracker_before_training
 from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.liveness import record_heartbeat
-from fedsim.store.sqlalchemy_engines import check_database_setup
+from fedsim.store.sqlalchemy_engines import check_database_setup, is_locked
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +30,10 @@ log = logging.getLogger(__name__)
 # costs as much as several rounds of a small run.
 BATCH_S_PER_RUN = 0.5
 MAX_BATCH_S = 5.0
+LOCK_WAITS = 15
+"""A lock causes a warning once it has lasted this many times `busy_s`. Each wait is short, so no checkpoint is late."""
+HUNG_AFTER_S = 25.0
+"""No run waits longer than this for one write."""
 
 
 class DatabaseSink(SpoolingSink):
@@ -36,6 +43,8 @@ class DatabaseSink(SpoolingSink):
     Other problems cause one warning and no exception: the database may be unreachable, locked, full, read-only,
     damaged, or written by a newer fedsim.
     """
+
+    patience_s = HUNG_AFTER_S
 
     def __init__(self, address: str | Path, spool: str | Path, *, busy_s: float = 1.0) -> None:
         url = parse_store_address(address)
@@ -63,27 +72,24 @@ class DatabaseSink(SpoolingSink):
     def __str__(self) -> str:
         return self._name
 
+    def _is_own_address(self, address: str) -> bool:
+        return identify_database(address) == identify_database(self._address)
+
     def _deliver_events(self, events: Sequence[Event]) -> None:
-        with self._shared.lock:
-            try:
-                store, new = self._shared.open_store()
-                if new:
-                    file = get_sqlite_file(store.url)
-                    self._deliver_other_runs_buffered_events(
-                        store.write, None if file is None else file.absolute().parent
-                    )
-                store.write(events)
-            except BaseException:
-                self._shared.close()
-                raise
+        with self._shared.take_turn(), self._shared.noting_failure():
+            store, new = self._shared.open_store()
+            if new:
+                file = get_sqlite_file(store.url)
+                self._deliver_other_runs_buffered_events(store.write, None if file is None else file.absolute().parent)
+            store.write(events)
 
     def _send_heartbeat(self, run: str) -> None:
-        with self._shared.lock, self._shared.open_store()[0].write_transaction() as connection:
+        with self._shared.take_turn(), self._shared.open_store()[0].write_transaction() as connection:
             record_heartbeat(connection, run)
 
     def _close_connection(self) -> None:
         if not self._shared.starts:  # no other run of this process uses the connection
-            with self._shared.lock:
+            with suppress(TimeoutError), self._shared.take_turn():
                 self._shared.close()
 
 
@@ -91,13 +97,43 @@ class _SharedDatabaseConnection:
     """A connection to the results database that all runs in this process share."""
 
     def __init__(self, url: URL, busy_s: float) -> None:
-        self.lock = threading.Lock()
+        self._lock = threading.Lock()
+        self._in_use_since = inf
+        self._locked_since = inf
         # The start events of the active runs. They are written again if the database is reopened.
         self.starts: dict[str, RunStarted] = {}
         self._url = url
         self._busy_s = busy_s
         self._store: Store | None = None
         self._identity: tuple[int, ...] | None = None
+
+    @contextmanager
+    def take_turn(self) -> Iterator[None]:
+        """Exclude the other runs of this process. Raise TimeoutError if the write of one of them hangs."""
+        while not self._lock.acquire(timeout=0.2):
+            if time.monotonic() - self._in_use_since > HUNG_AFTER_S:
+                raise TimeoutError("the database does not answer")
+        self._in_use_since = time.monotonic()
+        try:
+            yield
+        finally:
+            self._in_use_since = inf
+            self._lock.release()
+
+    @contextmanager
+    def noting_failure(self) -> Iterator[None]:
+        """Close the connection after an error. Raise ReceiverBusyError for a lock that is still worth waiting for."""
+        began = time.monotonic()
+        try:
+            yield
+        except BaseException as error:
+            self.close()
+            if is_locked(error):
+                self._locked_since = min(self._locked_since, began)
+                if time.monotonic() - self._locked_since < LOCK_WAITS * self._busy_s:
+                    raise ReceiverBusyError from error
+            raise
+        self._locked_since = inf
 
     def open_store(self) -> tuple[Store, bool]:
         """Open the results database if necessary. Return the database, and whether this call opened it.

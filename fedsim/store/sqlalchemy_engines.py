@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sqlite3
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any, Literal
 from urllib.parse import quote
 
 from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy.exc import DBAPIError
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.database_address import get_sqlite_file
@@ -23,6 +25,8 @@ JOURNAL_VARIABLE = "FEDSIM_SQLITE_JOURNAL"
 ROLLBACK_LOCK_TIMEOUT_S = 4.0
 """The minimum lock timeout in seconds with a rollback journal, where readers block writers and commits are slow."""
 CONNECT_TIMEOUT_S = 5
+TCP_LIMITS = {"tcp_user_timeout": 15_000, "keepalives_idle": 10, "keepalives_interval": 2, "keepalives_count": 3}
+"""The defaults with which libpq gives up on a connection that a firewall has dropped in silence."""
 POSTGRES_TIMEOUTS_MS = {"statement_timeout": 60_000, "lock_timeout": 10_000}
 """The default PostgreSQL timeouts. They apply unless the URL, PGOPTIONS or the server sets its own value."""
 
@@ -44,6 +48,14 @@ def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
     """
     check_database_setup(url)
     return _create_postgres_engine(url) if get_sqlite_file(url) is None else _create_sqlite_engine(url, busy_s, writes)
+
+
+def is_locked(error: BaseException) -> bool:
+    """Return whether a statement failed only because another connection was writing."""
+    cause = error.orig if isinstance(error, DBAPIError) else error
+    if isinstance(cause, sqlite3.OperationalError):
+        return "is locked" in str(cause)
+    return type(cause).__name__ in ("LockNotAvailable", "DeadlockDetected")
 
 
 def _read_requested_journal_mode() -> JournalMode | None:
@@ -150,7 +162,12 @@ def _create_postgres_engine(url: URL) -> Engine:
 
     It keeps no state in the server's session, so that it also works through the connection pooler PgBouncer.
     """
-    arguments: dict[str, Any] = {"prepare_threshold": None}  # prepared statements belong to a session
+    # The driver's error would show the end of the password as the host's name.
+    if "@" in (url.host or ""):
+        raise ScenarioError("metrics.store: write the character @ in a password as %40")
+    # Prepared statements belong to a session. In the encoding SQL_ASCII, the driver would return text as bytes.
+    arguments: dict[str, Any] = {"prepare_threshold": None, "client_encoding": "utf8"}
+    arguments |= {name: value for name, value in TCP_LIMITS.items() if name not in url.query}
     if "connect_timeout" not in url.query and "PGCONNECT_TIMEOUT" not in os.environ:
         arguments["connect_timeout"] = CONNECT_TIMEOUT_S
     engine = create_engine(url, pool_pre_ping=True, connect_args=arguments)

@@ -196,7 +196,9 @@ def test_events_are_spooled_while_the_store_is_locked(
     spool: Path,
     lock: Callable[[], Callable[[], None]],
     caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("fedsim.store.sink.LOCK_WAITS", 0)
     with RunEventRecorder([database()]) as recorder:
         recorder.emit(started())
         emit_rounds(recorder, 1, 5)

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from fedsim.metrics.events import Event, RunEnded, RunStarted
+from fedsim.metrics.passwords import describe_error
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import UndeliveredEventFile
 
@@ -20,11 +21,16 @@ log = logging.getLogger(__name__)
 
 FIRST_RETRY_S = 0.5
 MAX_RETRY_S = 30.0
+BUSY_RETRY_S = 0.05
 HEARTBEAT_S = 30.0
 
 
 class SenderRejectedError(Exception):
     """The `fedsim serve` service permanently rejects a run's events, for example because of a wrong access token."""
+
+
+class ReceiverBusyError(Exception):
+    """Another writer is using the database. The sink tries again without a warning, for as long as this is raised."""
 
 
 class SpoolingSink(Sink):
@@ -42,6 +48,7 @@ class SpoolingSink(Sink):
         self._wait_s = FIRST_RETRY_S
         self._warned = False
         self._is_rejected = False
+        self._is_busy = False
         self._running: set[str] = set()
         self._beat_at = 0.0
 
@@ -90,9 +97,12 @@ class SpoolingSink(Sink):
 
     def close(self) -> None:
         """Try once more to deliver a run's buffered events to the database or service, and warn if that fails."""
-        self._retry_at = 0.0  # ignore the backoff for the last attempt
-        if self._spool.has_undelivered_events or self._pending:
+        while self._spool.has_undelivered_events or self._pending:
+            self._retry_at = 0.0  # ignore the backoff for the last attempt
             self._deliver_buffered_events()
+            if not self._is_busy:
+                break
+            time.sleep(BUSY_RETRY_S)
         if self._pending:
             log.warning("%d events could not be written to %s or to %s", len(self._pending), self, self._spool.path)
         elif self._spool.has_undelivered_events and not self._is_rejected:
@@ -155,30 +165,35 @@ class SpoolingSink(Sink):
         for path in sorted(spools - {own}):
             other = UndeliveredEventFile(path)
             try:
-                if other.read_target_address() == self._address:
+                if self._is_own_address(other.read_target_address()):
                     other.deliver_buffered_events(write)
             except Exception as error:  # the spool belongs to a running process, or is not readable
                 log.debug("%s: %s", path, error)
             finally:
                 other.close()
 
+    def _is_own_address(self, address: str) -> bool:
+        return address == self._address
+
     def _handle_delivery_failure(self, error: Exception) -> None:
+        self._is_busy = isinstance(error, ReceiverBusyError)
+        if self._is_busy:
+            return
         self._close_connection()
         is_new = not self._warned or (isinstance(error, SenderRejectedError) and not self._is_rejected)
         self._is_rejected = self._is_rejected or isinstance(error, SenderRejectedError)
         self._retry_at = time.monotonic() + self._wait_s
         self._wait_s = min(2 * self._wait_s, MAX_RETRY_S)
-        # `orig` is the driver's message, without the SQL statement that SQLAlchemy adds.
-        reason = " ".join(str(getattr(error, "orig", None) or error).split())
         log.log(
             logging.WARNING if is_new else logging.DEBUG,
             "%s cannot be written (%s); the run continues and saves its events in %s",
             self,
-            reason,
+            describe_error(error),
             self._spool.path,
         )
         self._warned = True
 
     def _reset_retry_delay(self) -> None:
+        self._is_busy = False
         self._wait_s = FIRST_RETRY_S
         self._retry_at = 0.0
