@@ -111,34 +111,32 @@ def open_runs(
     from fedsim.metrics.service_client import is_service_url
     from fedsim.store import selection
     from fedsim.store.database import Store
+    from fedsim.store.deleted_runs import drop_deleted_runs
 
     is_service = is_service_url(str(store))
     held = {argument: [] if is_service else selection.read_folder_rows(argument) for argument in arguments or ()}
-    studies = [name for name, rows in held.items() if vanished and rows and not is_run_folder(resolve_path(name))]
+    studies = [name for name, rows in held.items() if rows and not is_run_folder(resolve_path(name))]
     place = resolve_path(str(store))
     folder = place if store and os.path.isdir(place) else None
     names = [argument for argument, rows in held.items() if not rows]
     if names and folder and not _has_database(folder) and (present := selection.read_folder_rows(str(folder))):
-        held |= {name: selection.select_runs(present, [name]) for name in names}
+        finder = selection.RunFinder(drop_deleted_runs(str(folder), present, None))
+        held |= {name: finder.find(name) for name in names}
     needs_database = not held or not all(held.values())
     with ExitStack() as stack:
         database = store if isinstance(store, Store) else None
-        if not isinstance(store, Store) and (needs_database or studies):
+        if not isinstance(store, Store) and (needs_database or (vanished and studies)):
             with nullcontext() if needs_database else suppress(ScenarioError):
                 database = stack.enter_context(
                     open_database_for_reading(store or choose_results_database([*held], None))
                 )
-        if database is not None:
-            recorded = database.runs() if held and needs_database else []
-            if names and folder:
-                ids = {row.run for row in recorded}
-                recorded += [row for row in selection.list_lost_runs(database, folder, recorded) if row.run not in ids]
-            for argument, rows in held.items():
-                if argument in studies:
-                    study = os.path.abspath(resolve_path(argument))
-                    rows += selection.list_vanished_runs(database, study, {row.run for row in rows})
-                elif not rows:
-                    rows += selection.refresh_rows(database, selection.select_runs(recorded, [argument]))
+        if database is not None and names and needs_database:
+            held |= selection.select_runs(database, names, folder)
+        for study in studies:
+            ids = {row.run for row in held[study]}
+            held[study] = drop_deleted_runs(study, held[study], database)
+            if database is not None and vanished:
+                held[study] += selection.list_vanished_runs(database, os.path.abspath(resolve_path(study)), ids)
         found = [row for rows in held.values() for row in rows]
         if database is not None and arguments is None:
             found = selection.list_all_runs(database, folder)
@@ -158,14 +156,12 @@ def load_and_check_metrics(
 def _read_values(store: Store | None, rows: Sequence[RunRow], metrics: Sequence[str] | None) -> list[tuple[Any, ...]]:
     """Return (run, round, metric, value) in the order of run, metric and round."""
     from fedsim.store.run_folders import open_indexes, read_records
-    from fedsim.store.schema import split_parameters
 
     values: list[tuple[Any, ...]] = []
     for index, group in open_indexes(store, rows):
         if index is not None:
             index.fetch(group, metrics)
-            for ids in split_parameters(sorted(row.run for row in group)):
-                values += index.values(ids, metrics)
+            values += index.values([row.run for row in group], metrics)
         else:
             for record in read_records(group):
                 values += _list_values(record.started.run, record.list_curves(), metrics)
@@ -269,6 +265,7 @@ def _open_results_database(store: str | Path | URL, writes: bool) -> Store:
     from sqlalchemy import URL
     from sqlalchemy.exc import SQLAlchemyError
 
+    from fedsim.metrics.passwords import describe_error, hide_address_password
     from fedsim.metrics.service_client import is_service_url
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
@@ -280,10 +277,8 @@ def _open_results_database(store: str | Path | URL, writes: bool) -> Store:
     try:
         return Store(address, create=writes, busy_s=10.0)  # A run may be writing at the same time.
     except (SQLAlchemyError, StoreError) as error:
-        reason = " ".join(str(getattr(error, "orig", None) or error).split())
-        raise ScenarioError(
-            f"{address}: cannot be {'written' if writes else 'read'} as a database: {reason}"
-        ) from error
+        problem = f"cannot be {'written' if writes else 'read'} as a database: {describe_error(error)}"
+        raise ScenarioError(f"{hide_address_password(str(address))}: {problem}") from error
 
 
 def _build_metrics_dataframe(runs: Sequence[Mapping[str, Any]], values: Sequence[tuple[Any, ...]]) -> pd.DataFrame:

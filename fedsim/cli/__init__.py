@@ -172,4 +172,14 @@ def _run_command(args: Sequence[str] | None) -> int:
             return DiskError.exit_code
         click.echo(f"cannot open another file: {error.strerror}; raise the limit with `ulimit -n`", err=True)
         return CapacityError.exit_code
+    except Exception as error:
+        from sqlalchemy.exc import DBAPIError
+
+        from fedsim.core.errors import ScenarioError
+        from fedsim.metrics.passwords import describe_error
+
+        if not isinstance(error, DBAPIError):
+            raise
+        click.echo(f"the results database reports: {describe_error(error)}", err=True)
+        return ScenarioError.exit_code
     return 0

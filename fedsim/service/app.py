@@ -52,7 +52,7 @@ def create_app(store: Store, access: AccessRules | None = None, *, writes: bool 
 
     @app.exception_handler(queries.Unreachable)
     async def report_unavailable_store(_: Request, error: queries.Unreachable) -> Response:
-        reason = " ".join(str(getattr(error, "orig", None) or "no answer").split())[:300]
+        reason = " ".join(str(getattr(error, "orig", None) or "no answer").split())[:600]
         return JSONResponse({"detail": f"the store is temporarily unavailable: {reason}"}, 503, {"retry-after": "2"})
 
     app.add_middleware(AccessMiddleware, access=access or AccessRules())

@@ -17,7 +17,7 @@ from fedsim.metrics.event_json import event_to_dict, to_json_types
 from fedsim.metrics.events import Notice
 from fedsim.metrics.passwords import hide_event_passwords, hide_nested_passwords
 from fedsim.metrics.service_client import RECEIPT_HEADER
-from fedsim.run_folder.discovery import PLAN_FILE, get_tuned_folder
+from fedsim.run_folder.discovery import PLAN_FILE
 from fedsim.service.api import Name, RoundNumber, ServiceState
 from fedsim.service.errors import API_ERRORS, CONFLICT_ERROR, FORBIDDEN_ERROR, NOT_FOUND_ERROR
 from fedsim.service.run_event_schemas import MAX_NAME_LENGTH, Count, EventBatch, LongText, RunId
@@ -26,9 +26,12 @@ from fedsim.store.database import RunRow, Store
 from fedsim.store.event_writer import write_events
 from fedsim.store.export import VectorForm, find_next_round, read_rounds
 from fedsim.store.liveness import record_heartbeat
-from fedsim.store.plans import is_known_study
+from fedsim.store.plan_writer import read_plan_hash, store_plan
 from fedsim.store.receipts import MissingEventsError, check_receipt, issue_receipt
+from fedsim.store.rights import WRITE
 from fedsim.store.run_ownership import RunOwnershipError, check_run_ownership, record_run_ownership
+from fedsim.store.search import find_trials
+from fedsim.store.service_store import MAX_CHANGED_RUNS
 from fedsim.store.sync import find_plan
 
 ROUNDS_PER_PAGE = 1_000
@@ -53,7 +56,7 @@ class StudyPlan(BaseModel):
 class RunSelection(BaseModel):
     """The ids of runs that the sender owns."""
 
-    runs: Annotated[list[RunId], Field(min_length=1, max_length=15_000)]
+    runs: Annotated[list[RunId], Field(min_length=1, max_length=MAX_CHANGED_RUNS)]
 
 
 class TagChange(RunSelection):
@@ -127,15 +130,18 @@ def _add_delivery_routes(router: APIRouter, state: ServiceState) -> None:
             record_heartbeat(connection, beat.run)
         return {"recorded": 1}
 
-    @router.post("/plans", responses=FORBIDDEN_ERROR)
+    @router.post("/plans", responses=FORBIDDEN_ERROR | NOT_FOUND_ERROR)
     def plan(study: StudyPlan, request: Request) -> dict[str, str | None]:
         """Store the labels and tuning of the sender's runs in a folder. Without a text, only return the stored hash."""
+        # A sender goes on without its plan after this status, as with a service that is too old for plans.
+        if not state.store.rights.allow(WRITE, schema.plans):
+            raise HTTPException(404, f"this service has no right to write to the table {schema.plans.name}")
         if study.text is not None:
             _check_plan(study.text)
             with _writing(state), state.store.write_transaction() as connection:
-                plans.store_plan(connection, request.state.sender, study.folder, study.text)
+                store_plan(connection, request.state.sender, study.folder, study.text)
         with state.store.read_connection() as connection:
-            return {"hash": plans.read_plan_hash(connection, request.state.sender, study.folder)}
+            return {"hash": read_plan_hash(connection, request.state.sender, study.folder)}
 
 
 def _check_plan(text: str) -> None:
@@ -227,7 +233,7 @@ def _add_export_routes(router: APIRouter, state: ServiceState) -> None:
 def _describe_runs(store: Store, rows: Sequence[RunRow]) -> list[dict[str, Any]]:
     notes = tags.read_tags(store, [row.run for row in rows])
     hashes = plans.find_plan_hashes(store, rows)
-    trials = {row.run for row in rows if is_known_study(store, get_tuned_folder(row.folder))}
+    trials = find_trials(store, [row.run for row in rows])
     return [
         to_json_types(vars(row))
         | hide_nested_passwords({"scenario": row.scenario, "summary": row.summary})

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from sqlalchemy import Connection, bindparam, delete, select, text
 
 from fedsim.store import schema
+from fedsim.store.rights import ALL, DELETE, READ, may
 
 BLOCK = 500
 
@@ -59,6 +60,8 @@ class Blocks(NamedTuple):
 
 def update_blocks(connection: Connection, written: Collection[tuple[str, str, int]]) -> None:
     """Store the blocks of the (run, metric, round) that were just written, if their runs have passed them."""
+    if not may(connection, ALL, schema.blocks):
+        return
     runs = schema.runs.c
     stored = schema.blocks.c
     query = select(runs.run, runs.round).where(runs.run.in_({run for run, _, _ in written}), runs.round >= BLOCK - 1)
@@ -79,13 +82,14 @@ def update_blocks(connection: Connection, written: Collection[tuple[str, str, in
 def delete_blocks(connection: Connection, run: str, round: int) -> None:
     """Delete the blocks that reach beyond a round."""
     stored = schema.blocks.c
-    connection.execute(delete(schema.blocks).where(stored.run == run, stored.block >= (round + 1) // BLOCK))
+    if may(connection, DELETE, schema.blocks):
+        connection.execute(delete(schema.blocks).where(stored.run == run, stored.block >= (round + 1) // BLOCK))
 
 
 def has_blocks(connection: Connection, run: str) -> bool:
     """Return whether any of a run's blocks are stored."""
     query = select(schema.blocks).where(schema.blocks.c.run == run).limit(1)
-    return connection.dialect.has_table(connection, schema.blocks.name) and bool(connection.execute(query).first())
+    return may(connection, READ, schema.blocks) and bool(connection.execute(query).first())
 
 
 def read_blocks(connection: Connection, run: str, metric: str, *, with_sums: bool) -> Blocks:

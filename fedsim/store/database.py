@@ -14,17 +14,23 @@ from pathlib import Path
 from typing import Any
 
 import numpy.typing as npt
-from sqlalchemy import URL, Connection, Select, func, inspect, select
+from sqlalchemy import URL, Connection, Select, func, select
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.event import listen
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.database_address import get_sqlite_file, hide_password, parse_store_address
 from fedsim.metrics.event_json import array_from_bytes
-from fedsim.metrics.events import Event
+from fedsim.metrics.events import Event, RunStarted
+from fedsim.metrics.passwords import hide_event_passwords
 from fedsim.store import schema
 from fedsim.store.event_writer import write_events
 from fedsim.store.liveness import derive_status
+from fedsim.store.plan_writer import record_studies
+from fedsim.store.rights import ALL, READ, Rights, read_rights
 from fedsim.store.run_ownership import record_run_ownership
 from fedsim.store.sqlalchemy_engines import create_store_engine
+from fedsim.store.upgrade import add_missing_tables
 
 LOCK_TIMEOUT_S = 1.0
 """Seconds that a writer waits for the lock of another writer."""
@@ -82,9 +88,15 @@ class Store:
             self._file.parent.mkdir(parents=True, exist_ok=True)  # the engine's settings depend on this folder
         self._engine = create_store_engine(self.url, busy_s, create)
         self._writer = self._engine.execution_options(fedsim_writes=True)
-        self.tables = frozenset(schema.metadata.tables)
-        """The names of the tables. An older database lacks some until it is opened for writing."""
+        self.rights = Rights()
+        if self._file is None:
+            listen(self._engine, "handle_error", self._add_remedy)
         self.open()
+
+    @property
+    def tables(self) -> frozenset[str]:
+        """The names of the tables that exist and may be read."""
+        return frozenset(name for name, table in schema.metadata.tables.items() if self.rights.allow(READ, table))
 
     def open(self) -> Store:
         """Connect to the results database, and create or check its tables.
@@ -101,12 +113,15 @@ class Store:
         try:
             if self._create:
                 with self.write_transaction() as connection:
-                    schema.create_or_check_tables(connection)
+                    self.rights = read_rights(connection)
+                    self.rights = add_missing_tables(connection, self.rights)
             else:
                 self._check_tables()
         except BaseException:
             self.close()
             raise
+        for engine in (self._engine, self._writer):
+            engine.update_execution_options(fedsim_rights=self.rights)
         return self
 
     def __enter__(self) -> Store:
@@ -130,9 +145,11 @@ class Store:
         and may write to any run.
         """
         with self.write_transaction() as connection:
-            if sender is not None:
+            if sender is None:
+                record_studies(connection, (event.folder for event in events if isinstance(event, RunStarted)))
+            else:
                 record_run_ownership(connection, {event.run for event in events}, sender)
-            write_events(connection, events)
+            write_events(connection, map(hide_event_passwords, events))
 
     def select_runs(self, *names: str) -> Select[Any]:
         """Return a query for some or all columns of the runs, in which a run that has died has the status `lost`."""
@@ -147,8 +164,10 @@ class Store:
     def runs(self, among: Sequence[str] | None = None) -> list[RunRow]:
         """Return all runs in the database, or those whose ids are in `among`, newest first."""
         table = schema.runs
-        query = self.select_runs() if among is None else self.select_runs().where(table.c.run.in_(among))
+        query = self.select_runs()
         with self._engine.connect() as connection:
+            if among is not None:
+                query = query.where(schema.is_among(connection, table.c.run, among))
             rows = connection.execute(query.order_by(table.c.started.desc(), table.c.run)).mappings().all()
         return [
             RunRow(
@@ -177,13 +196,13 @@ class Store:
         """
         table = schema.metrics
         query = select(table.c.run, table.c.round, table.c.metric, table.c.value)
-        if runs is not None:
-            query = query.where(table.c.run.in_(runs))
-        if metrics is not None:
-            query = query.where(table.c.metric.in_(metrics))
         if since > 0:
             query = query.where(table.c.round >= since)
         with self._engine.connect() as connection:
+            if runs is not None:
+                query = query.where(schema.is_among(connection, table.c.run, runs))
+            if metrics is not None:
+                query = query.where(schema.is_among(connection, table.c.metric, metrics))
             rows = connection.execute(query.order_by(table.c.run, table.c.metric, table.c.round)).cursor.fetchall()
         nan = float("nan")
         return [(*row[:3], nan) if row[3] is None else row for row in rows]
@@ -233,9 +252,23 @@ class Store:
 
     def _check_tables(self) -> None:
         with self._engine.connect() as connection:
-            self.tables = frozenset(inspect(connection).get_table_names())
-            if schema.version.name not in self.tables:
+            self.rights = read_rights(connection)
+            if schema.version.name not in self.rights.granted:
                 raise schema.StoreError(
                     f"{self}: this is not a fedsim results database, because it lacks fedsim's tables"
                 )
             schema.check_schema_version(connection)
+
+    def _add_remedy(self, context: ExceptionContext) -> None:
+        """Add the statement that gives a missing right to PostgreSQL's error, which every message repeats."""
+        from psycopg import errors
+
+        error = context.original_exception
+        if isinstance(error, errors.InsufficientPrivilege) and self.rights.granted:
+            statement = self.rights.suggest_grant(ALL if self._create else READ)
+        elif isinstance(error, errors.InsufficientPrivilege | errors.UndefinedTable):
+            statement = self.rights.suggest_creation()
+        else:
+            return
+        if statement:
+            error.args = (f"{error.diag.message_primary}; ask the database's owner to run: {statement}",)

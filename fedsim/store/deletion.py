@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.service_client import is_service_url
 from fedsim.run_folder.discovery import TUNING_FOLDER, get_tuned_folder, is_run_folder, is_study, locate_runs
-from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
 from fedsim.store.run_folders import is_in_its_folder
 from fedsim.store.search import find_database_folder, find_trials
-from fedsim.store.selection import list_vanished_runs, select_runs
+from fedsim.store.selection import RunFinder, list_vanished_runs
 
 
 def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow], dict[str, str], dict[str, str]]:
@@ -27,15 +26,16 @@ def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow],
     ScenarioError : an argument matches no run, or is a copy of the folder that the database has recorded.
     """
     recorded = store.runs()
+    finder = RunFinder(recorded, match_moved_folders=False)
     named: dict[str, RunRow] = {}
     by_path: dict[str, RunRow] = {}
     folders: dict[str, str] = {}
     for argument in arguments:
         path = os.path.abspath(resolve_path(argument))
         held = locate_runs([path], 1) if argument.strip() else {}
-        rows = [row for row in recorded if row.run in held]
+        rows = finder.get_rows(held)
         if not held:
-            rows = select_runs(recorded, [argument], match_moved_folders=False)
+            rows = finder.find(argument)
             if argument == rows[0].name or rows[0].run.startswith(argument):
                 named |= {row.run: row for row in rows}
                 continue
@@ -44,7 +44,7 @@ def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow],
             rows += [] if is_service_url(str(store)) else list_vanished_runs(store, path, held)
             trials = locate_runs([os.path.join(path, TUNING_FOLDER)], 1) if is_study(path) else {}
             ids = trials.keys() or _find_recorded_trials(store, recorded, rows, path)
-            rows += [row for row in recorded if row.run in ids]
+            rows += finder.get_rows(ids)
             held |= {row.run: trials[row.run] for row in rows if row.run in trials}
         by_path |= {row.run: row for row in rows}
         folders |= {folder: run for run, paths in held.items() for folder in paths if not os.path.islink(folder)}
@@ -70,11 +70,3 @@ def _find_other_folders(store: Store, rows: Sequence[RunRow], selected: Mapping[
     parents = map(os.path.dirname, [*selected, *(row.folder for row in rows)])
     places = locate_runs([os.getcwd(), find_database_folder(store), *parents], 3) if rows else {}
     return {row.run: path for row in rows for path in places.get(row.run, ()) if os.path.realpath(path) not in chosen}
-
-
-def remember_deletion(store: Store, runs: Collection[str]) -> None:
-    """Keep runs whose folders stay from being taken for runs that the database has lost."""
-    with store.write_transaction() as connection:
-        insert = schema.get_insert_statement(connection.dialect.name, schema.deleted).on_conflict_do_nothing()
-        for run in runs:
-            connection.execute(insert, {"run": run})

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from sqlalchemy import ColumnElement, Connection, case, exists, update
 
 from fedsim.store import schema
+from fedsim.store.rights import WRITE, may
 
 LOST = "lost"
 LOST_AFTER_S = 300.0
@@ -19,7 +20,7 @@ _RUNS = schema.runs.c
 def record_heartbeat(connection: Connection, run: str) -> None:
     """Note that a run's process is alive, by this machine's clock."""
     refresh = update(schema.runs).where(_RUNS.run == run, _RUNS.status == "running").values(updated=time.time())
-    if connection.execute(refresh).rowcount:
+    if connection.execute(refresh).rowcount and may(connection, WRITE, schema.heartbeats):
         insert = schema.get_insert_statement(connection.dialect.name, schema.heartbeats)
         connection.execute(insert.on_conflict_do_nothing(), {"run": run})
 

@@ -1,28 +1,54 @@
 """Find the rounds in rounds.csv that are missing from the results database, so that they can be written again.
 
 The database's file or its write-ahead log may be removed, damaged or replaced during a run or before a resume.
+The caller is about to finish a run or a study, so nothing here raises an error or waits without a limit.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from functools import lru_cache
 from pathlib import Path
-from threading import get_ident
+from threading import Thread, get_ident
+from typing import TypeVar
 
 from sqlalchemy import URL
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.events import RolledBack, RoundDone, RunEnded, RunStarted
-from fedsim.metrics.passwords import hide_passwords
+from fedsim.metrics.events import Event, RolledBack, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.passwords import describe_error, hide_address_password
 from fedsim.run_folder.reader import read_folder
 from fedsim.store.database import Store
+from fedsim.store.plan_writer import record_studies
 from fedsim.store.schema import StoreError
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+READ_TIMEOUT_S = 20.0
+WRITE_TIMEOUT_S = 300.0
+
+
+def _call_within(timeout_s: float, function: Callable[[], T]) -> T:
+    """A server that has stopped still acknowledges packets, so no limit of the connection would end the wait."""
+    future: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:
+            future.set_exception(error)
+
+    thread = Thread(target=call, name="fedsim-database", daemon=True)
+    thread.start()
+    thread.join(timeout_s)
+    if not future.done():
+        raise TimeoutError(f"no answer within {timeout_s:g} s")
+    return future.result()
 
 
 def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
@@ -33,17 +59,24 @@ def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[Ro
     If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
     try:
-        with _get_cached_database(address, get_ident()).open() as store:
-            known = bool(store.runs([run]))
-            expected = Counter(name for event in rounds for name in event.values)
-            # The store holds only values that the run reported, so equal counts mean that nothing is missing.
-            if known and expected.items() <= store.count_stored_rounds(run, len(rounds)).items():
-                return []
-            stored = {(metric, round) for _, round, metric, _ in store.values([run])}
+        return _call_within(READ_TIMEOUT_S, lambda: _compare_rounds(address, run, rounds))
     except OperationalError:  # locked or unreachable: the unwritten events are in the spool
         return None
     except (DBAPIError, StoreError, ScenarioError, ValueError):
         return list(rounds)
+    except Exception as error:
+        log.debug("the rounds of %s were not checked: %s", run, describe_error(error))
+        return None
+
+
+def _compare_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone]:
+    with _get_cached_database(address, get_ident()).open() as store:
+        known = bool(store.runs([run]))
+        expected = Counter(name for event in rounds for name in event.values)
+        # The store holds only values that the run reported, so equal counts mean that nothing is missing.
+        if known and expected.items() <= store.count_stored_rounds(run, len(rounds)).items():
+            return []
+        stored = {(metric, round) for _, round, metric, _ in store.values([run])}
     return [event for event in rounds if not known or any((name, event.round) not in stored for name in event.values)]
 
 
@@ -60,7 +93,7 @@ def _get_cached_database(address: str | Path | URL, thread: int) -> Store:
 def format_database_gap_warning(store: str | Path, count: int) -> str:
     """Return the warning for a database that has lost some rounds of a run."""
     return (
-        f"the database {hide_passwords(str(store))} had lost {count} rounds (removed, damaged or replaced?); "
+        f"the database {hide_address_password(str(store))} had lost {count} rounds (removed, damaged or replaced?); "
         "they were restored from the run's folder"
     )
 
@@ -78,21 +111,40 @@ def resend_rounds_to_database(
         return 0
     try:
         record = read_folder(Path(started.folder))
-        with Store(store) as database:
-            # A restored database may hold an evaluation that an extension has withdrawn.
-            reset = [] if record.problems else [RolledBack(run=started.run, round=0)]
-            database.write([started, *reset, *record.describe_rounds(record.values), *record.notices.values(), ended])
+        # A restored database may hold an evaluation that an extension has withdrawn.
+        reset = [] if record.problems else [RolledBack(run=started.run, round=0)]
+        events: list[Event] = [started, *reset, *record.describe_rounds(record.values), *record.notices.values(), ended]
+        _call_within(WRITE_TIMEOUT_S, lambda: _write_events(store, events))
         if record.missing and not rewrite_all:
             log.warning("%s lacks %s", started.folder, "; ".join(record.missing))
     except Exception as error:  # No database error should fail a finished run.
         log.warning(
             "the database %s lacks %d rounds of %s and cannot be written (%s)",
-            store,
+            hide_address_password(store),
             len(missing),
             started.folder,
-            error,
+            describe_error(error),
         )
     else:
         if not rewrite_all:
             log.warning("%s", format_database_gap_warning(store, len(missing)))
     return len(missing)
+
+
+def _write_events(address: str, events: Sequence[Event]) -> None:
+    with Store(address, busy_s=10.0) as store:
+        store.write(events)
+
+
+def update_stored_plan(address: str, run_folders: Sequence[Path]) -> None:
+    """Give a database the final plan of a study, which can change its labels without training a run."""
+
+    def write() -> None:
+        with Store(address, busy_s=10.0) as store, store.write_transaction() as connection:
+            record_studies(connection, (str(folder.absolute()) for folder in run_folders))
+
+    try:
+        _call_within(READ_TIMEOUT_S, write)
+    except Exception as error:
+        text = "the database %s did not receive the study's labels (%s); repeat the command to send them"
+        log.warning(text, hide_address_password(address), describe_error(error))

@@ -3,47 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from hashlib import sha256
+from collections.abc import Collection, Sequence
 
-from sqlalchemy import Connection, delete, func, select
+from sqlalchemy import Connection, delete, select
 
 from fedsim.run_folder.discovery import get_tuned_folder, is_study
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
-from fedsim.store.event_writer import build_upsert, sanitize_text
+from fedsim.store.plan_writer import DIRECT_SENDER, identify_study
+from fedsim.store.rights import DELETE, READ, may
 from fedsim.store.run_ownership import ANONYMOUS_SENDER
-from fedsim.store.sync import hash_plan
 
 _PLANS = schema.plans.c
 _SENDERS = schema.senders.c
 
 
-def _identify_study(folder: str) -> str:
-    # A path may be too long for PostgreSQL's index.
-    return sha256(sanitize_text(folder).encode()).hexdigest()
-
-
-def store_plan(connection: Connection, sender: str, folder: str, text: str) -> None:
-    """Add or replace the plan of the study in a sender's folder."""
-    row = {"study": _identify_study(folder), "sender": sender, "hash": hash_plan(text), "text": text}
-    connection.execute(build_upsert(connection, schema.plans), row)
-
-
-def read_plan_hash(connection: Connection, sender: str, folder: str) -> str | None:
-    """Return the hash of the plan of the study in a sender's folder."""
-    query = select(_PLANS.hash).where(_PLANS.study == _identify_study(folder), _PLANS.sender == sender)
-    found: str | None = connection.scalar(query)
-    return found
-
-
-def is_known_study(store: Store, folder: str) -> bool:
-    """Return whether a folder is a study on this machine, or one that has sent its plan."""
-    if not folder or is_study(folder):
-        return bool(folder)
-    query = select(_PLANS.hash).where(_PLANS.study == _identify_study(folder)).limit(1)
-    with store.read_connection() as connection:
-        return schema.plans.name in store.tables and connection.scalar(query) is not None
+def find_recorded_studies(connection: Connection, folders: Collection[str]) -> set[str]:
+    """Return those of these folders that the database knows as studies."""
+    if not folders or not may(connection, READ, schema.plans):
+        return set()
+    by_key = {identify_study(folder): folder for folder in folders}
+    query = select(_PLANS.study).where(schema.is_among(connection, _PLANS.study, by_key))
+    return {by_key[key] for key in connection.scalars(query)}
 
 
 def read_plan_text(store: Store, hash: str) -> str:
@@ -57,23 +38,30 @@ def find_plan_hashes(store: Store, rows: Sequence[RunRow]) -> dict[str, str]:
     if not rows or schema.plans.name not in store.tables:
         return {}
     parents = {row.run: row.folder.rpartition(os.sep)[0] for row in rows}
-    folders = {_identify_study(folder): folder for folder in {*parents.values()}}
-    hashes: dict[tuple[str, str], str] = {}
+    folders = {identify_study(folder): folder for folder in {*parents.values()}}
     owners: dict[str, str] = {}
     with store.read_connection() as connection:
-        for part in schema.split_parameters([*folders]):
-            found = connection.execute(select(_PLANS.study, _PLANS.sender, _PLANS.hash).where(_PLANS.study.in_(part)))
-            hashes |= {(folders[study], sender): hash for study, sender, hash in found}
-        for part in schema.split_parameters([*parents] if hashes else []):
-            owned = connection.execute(select(schema.senders).where(_SENDERS.run.in_(part)))
-            owners |= {row.run: row.sender for row in owned}
+        query = select(_PLANS.study, _PLANS.sender, _PLANS.hash)
+        found = connection.execute(query.where(schema.is_among(connection, _PLANS.study, folders)))
+        hashes = {(folders[study], sender): hash for study, sender, hash in found}
+        if hashes and may(connection, READ, schema.senders):
+            owned = connection.execute(select(schema.senders).where(schema.is_among(connection, _SENDERS.run, parents)))
+            owners = {row.run: row.sender for row in owned}
+    for (folder, sender), hash in [*hashes.items()]:
+        # Where the study's folder is at hand, it has the latest plan.
+        if sender == DIRECT_SENDER and not is_study(folder):
+            hashes.setdefault((folder, ANONYMOUS_SENDER), hash)
     keys = {run: (folder, owners.get(run, ANONYMOUS_SENDER)) for run, folder in parents.items()}
     return {run: hashes[key] for run, key in keys.items() if key in hashes}
 
 
 def delete_unused_plans(connection: Connection, run_folders: Sequence[str]) -> None:
     """Delete the plans of the studies around these folders that have no run left."""
-    runs = schema.runs.c
-    for study in {folder.rpartition(os.sep)[0] for folder in run_folders} | {*map(get_tuned_folder, run_folders)}:
-        if not connection.scalar(select(func.count()).where(runs.folder.startswith(study + os.sep, autoescape=True))):
-            connection.execute(delete(schema.plans).where(_PLANS.study == _identify_study(study)))
+    if may(connection, DELETE, schema.plans):
+        remaining = connection.scalars(select(schema.runs.c.folder)).all()
+        unused = [*map(identify_study, _list_parents(run_folders) - _list_parents(remaining))]
+        connection.execute(delete(schema.plans).where(schema.is_among(connection, _PLANS.study, unused)))
+
+
+def _list_parents(run_folders: Sequence[str]) -> set[str]:
+    return {folder.rpartition(os.sep)[0] for folder in run_folders} | {*map(get_tuned_folder, run_folders)}

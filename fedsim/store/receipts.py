@@ -9,6 +9,7 @@ from sqlalchemy import Connection, select
 from fedsim.metrics.events import Event, Notice, RunStarted
 from fedsim.store import schema
 from fedsim.store.event_writer import build_upsert
+from fedsim.store.rights import WRITE, may
 
 
 class MissingEventsError(Exception):
@@ -20,6 +21,8 @@ class MissingEventsError(Exception):
 
 def check_receipt(connection: Connection, run: str, receipt: int) -> int:
     """Return the number of a run's stored batches. Raise MissingEventsError if the sender was told a larger one."""
+    if not may(connection, WRITE, schema.receipts):
+        return receipt
     receipts = schema.receipts.c
     batches: int = connection.scalar(select(receipts.batches).where(receipts.run == run)) or 0
     if batches < receipt:
@@ -37,6 +40,8 @@ def issue_receipt(connection: Connection, events: Sequence[Event], receipt: int)
         # A run that resumes reports on its checkpoints before it starts.
         elif event.run not in known and not isinstance(event, Notice):
             raise MissingEventsError(event.run)
+    if not may(connection, WRITE, schema.receipts):
+        return receipt
     batches = check_receipt(connection, events[0].run, receipt) + 1
     connection.execute(build_upsert(connection, schema.receipts), {"run": events[0].run, "batches": batches})
     return batches

@@ -96,18 +96,27 @@ def open_indexes(store: Store | None, rows: Sequence[RunRow]) -> Iterator[tuple[
     elif len(rows) == 1 and has_short_log(rows[0].folder) and is_in_its_folder(rows[0]):
         yield None, [*rows]
         return
-    # Runs that were written side by side, and still are, have the same database.
-    groups: dict[tuple[str, ...], list[RunRow]] = {}
-    for row in rows:
-        parents = (str(path).rpartition(os.sep)[0] for path in (row.folder, row.summary.get("folder")))
-        groups.setdefault((str(row.summary.get("store")), *parents), []).append(row)
     with closing(RunFolderReader()) as reader:
-        for group in groups.values():
+        for group in group_by_database(rows):
             index, indexed = reader.find_index(group)
             if indexed:
                 yield index, [row for row in group if row.run in indexed]
             if others := [row for row in group if row.run not in indexed]:
                 yield None, others
+
+
+def group_by_database(rows: Iterable[RunRow]) -> list[list[RunRow]]:
+    """Group the runs that were written side by side, and still are, because they have the same database."""
+    groups: dict[tuple[str, ...], list[RunRow]] = {}
+    for row in rows:
+        parents = (str(path).rpartition(os.sep)[0] for path in (row.folder, row.summary.get("folder")))
+        groups.setdefault((str(row.summary.get("store") or row.folder), *parents), []).append(row)
+    return [*groups.values()]
+
+
+def locate_own_database(row: RunRow) -> str:
+    """Return the address of the database that a run wrote to. It may no longer exist."""
+    return next(_list_databases(Path(row.folder)), "")
 
 
 def is_in_its_folder(row: RunRow) -> bool:
@@ -177,10 +186,11 @@ class RunFolderReader:
         """Return the database that some runs share, and the ids of those that it has up to date or has alone."""
         with suppress(*_DATABASE_ERRORS):
             address = locate_database_from_summary(Path(rows[0].folder), rows[0].summary)
-            if address and (store := self._open(address)):
+            if address and (store := self.open(address)):
                 runs = schema.runs.c
-                query = select(runs.run, runs.summary).where(runs.run.in_([row.run for row in rows]))
                 with store.read_connection() as connection:
+                    is_wanted = schema.is_among(connection, runs.run, [row.run for row in rows])
+                    query = select(runs.run, runs.summary).where(is_wanted)
                     summaries = dict(connection.execute(query).cursor.fetchall())
                 return store, {
                     row.run
@@ -197,13 +207,14 @@ class RunFolderReader:
         self._stores.clear()
 
     def _find(self, folder: Path, run: str) -> Store | None:
-        for store in filter(None, map(self._open, _list_databases(folder))):
+        for store in filter(None, map(self.open, _list_databases(folder))):
             with suppress(SQLAlchemyError):
                 if store.runs([run]):
                     return store
         return None
 
-    def _open(self, address: str) -> Store | None:
+    def open(self, address: str) -> Store | None:
+        """Return a database, or None if it cannot be read."""
         if address not in self._stores:
             if len(self._stores) == _MAX_OPEN_DATABASES:
                 self.close()

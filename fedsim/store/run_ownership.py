@@ -8,6 +8,7 @@ from hashlib import sha256
 from sqlalchemy import Connection, delete, select, update
 
 from fedsim.store import schema
+from fedsim.store.rights import ALL, may
 
 ANONYMOUS_SENDER = ""
 """The sender of a request without a token. It has the same rights as a local process."""
@@ -45,7 +46,7 @@ def record_run_ownership(connection: Connection, wanted: Collection[str], sender
 def check_run_ownership(connection: Connection, wanted: Collection[str], sender: str) -> None:
     """Raise RunOwnershipError unless the sender owns all these runs."""
     table = schema.senders
-    owner_rows = connection.execute(select(table).where(table.c.run.in_(wanted))).mappings()
+    owner_rows = connection.execute(select(table).where(schema.is_among(connection, table.c.run, wanted))).mappings()
     owners = {row["run"]: row["sender"] for row in owner_rows}
     for run in sorted(wanted):
         if owners.get(run, ANONYMOUS_SENDER) != sender:
@@ -56,8 +57,10 @@ def check_run_ownership(connection: Connection, wanted: Collection[str], sender:
 
 def transfer_runs(connection: Connection, sender: str, heir: str) -> None:
     """Give one sender's runs and plans to another."""
-    plans = schema.plans.c
-    taken = [*connection.scalars(select(plans.study).where(plans.sender == heir))]
-    connection.execute(delete(schema.plans).where(plans.sender == sender, plans.study.in_(taken)))
-    for table in (schema.senders, schema.plans):
-        connection.execute(update(table).where(table.c.sender == sender).values(sender=heir))
+    connection.execute(update(schema.senders).where(schema.senders.c.sender == sender).values(sender=heir))
+    if may(connection, ALL, schema.plans):
+        plans = schema.plans.c
+        taken = [*connection.scalars(select(plans.study).where(plans.sender == heir))]
+        is_taken = schema.is_among(connection, plans.study, taken)
+        connection.execute(delete(schema.plans).where(plans.sender == sender, is_taken))
+        connection.execute(update(schema.plans).where(plans.sender == sender).values(sender=heir))

@@ -6,12 +6,15 @@ as series. A later schema version must migrate older stores; fedsim rejects a st
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from sqlalchemy import (
+    ARRAY,
     BigInteger,
     Column,
+    ColumnElement,
     Connection,
     Float,
     Integer,
@@ -20,11 +23,14 @@ from sqlalchemy import (
     String,
     Table,
     Text,
-    inspect,
-    text,
+    any_,
+    func,
+    literal,
+    select,
 )
 
 VERSION = 1
+MAX_LISTED_VALUES = 450
 
 metadata = MetaData()
 
@@ -93,7 +99,7 @@ senders = Table(
     Column("run", String(64), primary_key=True),
     Column("sender", String(16), nullable=False),  # a hash of the token or its name; local runs have no row
 )
-"""The token that started each run on a service. Added to older stores when they are opened for writing."""
+"""The token that started each run on a service."""
 
 tags = Table(
     "fedsim_tags",
@@ -103,7 +109,7 @@ tags = Table(
     Column("note", Text, nullable=False),  # '': none
     Column("time", Float(53), nullable=False),  # Unix seconds
 )
-"""The tags of runs. Added to older stores when they are opened for writing."""
+"""The tags of runs."""
 
 blocks = Table(
     "fedsim_blocks",
@@ -117,13 +123,13 @@ blocks = Table(
     Column("count", Integer, nullable=False),
     sqlite_with_rowid=False,
 )
-"""Statistics of `metrics`; see `fedsim.store.blocks`. Added to older stores when they are opened for writing."""
+"""Statistics of `metrics`; see `fedsim.store.blocks`."""
 
 heartbeats = Table("fedsim_heartbeats", metadata, Column("run", String(64), primary_key=True))
-"""The runs that send heartbeats; see `fedsim.store.liveness`. Added like `blocks`, as are the following tables."""
+"""The runs that send heartbeats; see `fedsim.store.liveness`."""
 
 deleted = Table("fedsim_deleted", metadata, Column("run", String(64), primary_key=True))
-"""The runs that were deleted while their folders stayed. Without it, they would look like runs that were lost."""
+"""See `fedsim.store.deletion_log`."""
 
 receipts = Table(
     "fedsim_receipts",
@@ -141,32 +147,12 @@ plans = Table(
     Column("text", Text, nullable=False),  # JSON
 )
 
+ADDED_TABLES = (senders, tags, blocks, heartbeats, deleted, receipts, plans)
+"""An older database may lack these, or a role its rights on them; see `fedsim.store.rights`."""
+
 
 class StoreError(Exception):
     """A database cannot hold fedsim's results, because it has a newer schema or belongs to another program."""
-
-
-def create_or_check_tables(connection: Connection) -> None:
-    """Create fedsim's tables in an empty database, or check the schema version of existing tables.
-
-    Several processes may call this function at the same time. Raise StoreError if the database has a newer schema, or
-    if it has another program's table with the same name as a fedsim table.
-    """
-    # With SQLite, the caller's transaction already excludes other writers. PostgreSQL needs a lock.
-    if connection.dialect.name == "postgresql":
-        connection.execute(text("SELECT pg_advisory_xact_lock(7306920)"))
-    existing = set(inspect(connection).get_table_names())
-    if version.name not in existing:
-        clash = sorted(existing & set(metadata.tables))
-        if clash:
-            raise StoreError(f"this database already has a table {clash[0]} that is not fedsim's; use another database")
-        metadata.create_all(connection, checkfirst=False)
-        connection.execute(version.insert().values(version=VERSION))
-        return
-    check_schema_version(connection)
-    for table in (senders, tags, blocks, heartbeats, deleted, receipts, plans):
-        if table.name not in existing:
-            table.create(connection)
 
 
 def check_schema_version(connection: Connection) -> None:
@@ -178,9 +164,18 @@ def check_schema_version(connection: Connection) -> None:
         )
 
 
-def split_parameters(values: Sequence[Any], size: int = 450) -> Iterator[Sequence[Any]]:
+def split_parameters(values: Sequence[Any], size: int = MAX_LISTED_VALUES) -> Iterator[Sequence[Any]]:
     """Split values, or pairs of them, into parts that fit into one statement in every version of SQLite."""
     return (values[start : start + size] for start in range(0, len(values), size))
+
+
+def is_among(connection: Connection, column: Column[str], values: Collection[str]) -> ColumnElement[bool]:
+    """Return `column IN values`. Many values are passed as one parameter, because databases limit their number."""
+    if len(values) <= MAX_LISTED_VALUES:
+        return column.in_(values)
+    if connection.dialect.name == "postgresql":
+        return column == any_(literal([*values], ARRAY(Text)))
+    return column.in_(select(func.json_each(json.dumps([*values])).table_valued("value")))
 
 
 def get_insert_statement(dialect: str, table: Table) -> Any:

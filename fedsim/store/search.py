@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import NamedTuple
@@ -14,7 +15,7 @@ from fedsim.metrics.database_address import get_sqlite_file
 from fedsim.run_folder.discovery import TUNING_FOLDER, get_tuned_folder, is_study
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.plans import is_known_study
+from fedsim.store.plans import find_recorded_studies
 from fedsim.store.tags import read_tags
 
 RUNS = schema.runs.c
@@ -108,20 +109,45 @@ def name_study(store: Store, folder: str) -> str:
     return RunSearchResult("", folder, find_database_folder(store)).group
 
 
-def find_trials(store: Store) -> dict[str, str]:
-    """Return the name of each tuning trial's study, by the trial's id.
+def find_trials(store: Store, among: Collection[str] | None = None) -> dict[str, str]:
+    """Return the name of each tuning trial's study, by the trial's id, for all runs or those `among` some.
 
-    A trial lies in STUDY/tuning, where STUDY has sent its plan or is a study on this machine. The database of its own
-    that lies there too lists it as a usual run.
+    A trial lies in STUDY/tuning. The database of its own that lies there too lists it as a usual run.
     """
     home = find_database_folder(store)
     if os.path.basename(home) == TUNING_FOLDER and is_study(os.path.dirname(home)):
         return {}
+    query = select(RUNS.run, RUNS.folder, RUNS.name, RUNS.seed).where(RUNS.folder.contains(f"/{TUNING_FOLDER}/"))
     with store.read_connection() as connection:
-        rows = connection.execute(select(RUNS.run, RUNS.folder).where(RUNS.folder.contains(f"/{TUNING_FOLDER}/")))
-        folders = {run: get_tuned_folder(folder) for run, folder in rows}
-    studies = {folder for folder in {*folders.values()} if is_known_study(store, folder)}
-    return {run: os.path.basename(folder) for run, folder in folders.items() if folder in studies}
+        if among is not None:
+            query = query.where(schema.is_among(connection, RUNS.run, among))
+        rows = connection.execute(query).cursor.fetchall()
+        parents = {get_tuned_folder(row[1]) for row in rows} - {""}
+        studies = find_recorded_studies(connection, parents | {f"{parent}/{TUNING_FOLDER}" for parent in parents})
+    trials = {}
+    for run, folder, name, seed in rows:
+        study = get_tuned_folder(folder)
+        # A study may itself be called "tuning".
+        is_unrecorded = study and os.path.dirname(folder) not in studies
+        if study in studies or (is_unrecorded and _is_named_as_trial(folder, name, int(seed))):
+            trials[run] = os.path.basename(study)
+    return trials
+
+
+def _is_named_as_trial(folder: str, name: str, seed: int) -> bool:
+    """Recognize a trial whose writer recorded no study: release 0.9 or earlier, or a role without that right.
+
+    A search offsets the seed, and appends its values to the name, which it cuts at 200 characters. Release 0.6 and
+    earlier could cut the seed from a long name of a folder.
+
+    >>> _is_named_as_trial("/s/tuning/fedavg-client.lr-1-seed100003-0c72ceb5", "toy: fedavg, client.lr=1", 100_003)
+    True
+    >>> _is_named_as_trial("/runs/tuning/fedavg-seed20240101-0c72ceb5", "toy: fedavg", 20_240_101)
+    False
+    """
+    has_values = len(name) == 200 or re.search(r", [^\s,=]+=", name)
+    has_seed = re.fullmatch(r"(.*-seed\d+|.{58,60})-[0-9a-f]{8}(-\d+)?", os.path.basename(folder))
+    return seed >= 100_000 and bool(has_values and has_seed)
 
 
 def find_database_folder(store: Store) -> str:

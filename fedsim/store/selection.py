@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from sqlalchemy import select
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.output_paths import locate_database_from_summary
+from fedsim.metrics.passwords import hide_address_password
 from fedsim.metrics.service_client import is_service_url
 from fedsim.run_folder.discovery import (
     EMPTY_PLAN,
@@ -31,6 +32,7 @@ from fedsim.run_folder.formats.summary import CHECKSUM_KEY
 from fedsim.run_folder.state import MISSING, read_ending, read_run_id
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
+from fedsim.store.deleted_runs import explain_absences
 from fedsim.store.plans import find_plan_hashes, read_plan_text
 from fedsim.store.run_folders import is_in_its_folder, is_up_to_date, read_row, read_run_record
 from fedsim.store.search import find_database_folder, find_trials
@@ -72,26 +74,32 @@ def list_all_runs(store: Store, folder: Path | None = None) -> list[RunRow]:
 
 def list_lost_runs(store: Store, folder: Path, known: Sequence[RunRow]) -> list[RunRow]:
     """Return the runs in a folder that belong in a database, but are not in the folders of its `known` runs."""
-    with store.read_connection() as connection:
-        deleted = {*connection.scalars(select(schema.deleted))} if schema.deleted.name in store.tables else set()
     rows: list[RunRow] = []
     for path in sorted({*list_runs(folder)} - {row.folder for row in known}):
         with _warning_of_damage():
             row = read_row(path)
             own = locate_database_from_summary(Path(path), row.summary)
-            if (
-                row.status != MISSING
-                and row.run not in deleted
-                and own in (None, os.path.abspath(str(store.url.database)))
-            ):
+            if row.status != MISSING and own in (None, os.path.abspath(str(store.url.database))):
                 rows.append(row)
-    return rows
+    return explain_absences(store, rows).leave_out(rows)
 
 
-def refresh_rows(store: Store, rows: Sequence[RunRow]) -> list[RunRow]:
-    """Replace each outdated row of a database by what the run's folder says. A service is read as it is."""
-    fresh = {} if is_service_url(str(store)) else {row.run: row for row in _check_against_folders(store, rows)[0]}
-    return [fresh.get(row.run, row) for row in rows]
+def select_runs(store: Store, arguments: Sequence[str], folder: Path | None) -> dict[str, list[RunRow]]:
+    """Return each argument's runs, among those of a database and those in its `folder` that it has lost.
+
+    An outdated row is replaced by what the run's folder says. A service is read as it is.
+    """
+    recorded = store.runs()
+    if folder is not None:
+        ids = {row.run for row in recorded}
+        recorded += [row for row in list_lost_runs(store, folder, recorded) if row.run not in ids]
+    finder = RunFinder(recorded)
+    found = {argument: finder.find(argument) for argument in arguments}
+    if is_service_url(str(store)):
+        return found
+    current, _ = _check_against_folders(store, [row for rows in found.values() for row in rows])
+    fresh = {row.run: row for row in current}
+    return {argument: [fresh.get(row.run, row) for row in rows] for argument, rows in found.items()}
 
 
 def _check_against_folders(store: Store, rows: Sequence[RunRow]) -> tuple[list[RunRow], list[RunRow]]:
@@ -147,7 +155,7 @@ def count_each_once(store: Store | None, rows: Sequence[RunRow], arguments: Sequ
     if store is not None:
         for hash in {*find_plan_hashes(store, rows).values()}:
             replaced |= get_replaced_runs(json.loads(read_plan_text(store, hash) or EMPTY_PLAN))
-    paths = {os.path.abspath(resolve_path(argument)) for argument in arguments}
+    paths = {os.path.abspath(resolve_path(argument)) for argument in arguments} if replaced else set()
     kept: dict[str, RunRow] = {}
     for row in rows:
         if row.run not in replaced or row.folder in paths or row.run.startswith(tuple(arguments)):
@@ -155,41 +163,54 @@ def count_each_once(store: Store | None, rows: Sequence[RunRow], arguments: Sequ
     return [*kept.values()]
 
 
-def select_runs(rows: Sequence[RunRow], arguments: Sequence[str], *, match_moved_folders: bool = True) -> list[RunRow]:
-    """Return the runs that the user selected by id, unique id prefix, name (all runs with that name) or folder.
+class RunFinder:
+    """Looks up runs among `rows`. With `match_moved_folders`, the end of a recorded folder's path matches too."""
 
-    The folder of a comparison or sweep selects all runs in it. With `match_moved_folders`, a recorded folder is also
-    matched by the end of its path.
+    def __init__(self, rows: Sequence[RunRow], *, match_moved_folders: bool = True) -> None:
+        self._rows = rows
+        self._match_moved_folders = match_moved_folders
+        self._by_id: dict[str, list[int]] = {}
+        self._by_id_or_name: dict[str, list[RunRow]] = {}
+        for position, row in enumerate(rows):
+            self._by_id.setdefault(row.run, []).append(position)
+            for key in {row.run, row.name}:
+                self._by_id_or_name.setdefault(key, []).append(row)
 
-    Raises
-    ------
-    ScenarioError : an argument matches no run, or is an ambiguous id prefix.
-    """
-    selected: dict[str, RunRow] = {}
-    for argument in arguments:
+    def get_rows(self, ids: Iterable[str]) -> list[RunRow]:
+        """Return the runs that have one of these ids, in the order of `rows`."""
+        positions = sorted(position for run in ids for position in self._by_id.get(run, ()))
+        return [self._rows[position] for position in positions]
+
+    def find(self, argument: str) -> list[RunRow]:
+        """Return the runs with an id, a unique id prefix or a name, or those in the folder of a run or study.
+
+        Raises
+        ------
+        ScenarioError : the argument matches no run, or is an ambiguous id prefix.
+        """
         if not argument.strip():  # Usually an unset shell variable. It would be a prefix of every id.
             raise ScenarioError("the run argument is empty; give an id, a name or a folder")
         path = os.path.abspath(resolve_path(argument))
         if held := locate_runs([path], 1):
-            exact = [row for row in rows if row.run in held]
-            if not exact:
-                remedy = "give its own with --store, or send it to a service with `fedsim sync`"
-                raise ScenarioError(f"{argument}: holds the run {min(held)}, which this database lacks; {remedy}")
-        else:
-            exact = [row for row in rows if argument in (row.run, row.name)] or _list_runs_in_folder(rows, path)
-        if not exact and match_moved_folders and not any(row.run.startswith(argument) for row in rows):
-            exact = _list_runs_in_distant_folder(rows, argument)
-        hits = exact or [row for row in rows if row.run.startswith(argument)]
-        if not hits:
-            latest = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
-            raise ScenarioError(f"{argument}: no run has this id, name or folder; the latest runs are: {latest}")
-        if not exact and len(hits) > 1:
+            if exact := self.get_rows(held):
+                return exact
+            remedy = "give its own with --store, or send it to a service with `fedsim sync`"
+            raise ScenarioError(f"{argument}: holds the run {min(held)}, which this database lacks; {remedy}")
+        if exact := self._by_id_or_name.get(argument) or _list_runs_in_folder(self._rows, path):
+            return [*exact]
+        hits = [row for row in self._rows if row.run.startswith(argument)]
+        if len(hits) > 1:
             raise ScenarioError(
                 f"{argument}: several run ids start with this prefix: {', '.join(row.run for row in hits[:5])}; "
                 "give more characters"
             )
-        selected |= {row.run: row for row in hits}
-    return list(selected.values())
+        if not hits and self._match_moved_folders:
+            hits = _list_runs_in_distant_folder(self._rows, argument)
+        if not hits:
+            latest = ", ".join(f"{row.run} ({row.name})" for row in self._rows[:5]) or "none"
+            shown = hide_address_password(argument)
+            raise ScenarioError(f"{shown}: no run has this id, name or folder; the latest runs are: {latest}")
+        return hits
 
 
 def _list_runs_in_folder(rows: Sequence[RunRow], folder: str) -> list[RunRow]:

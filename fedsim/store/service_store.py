@@ -16,7 +16,10 @@ from fedsim.run_folder.discovery import EMPTY_PLAN, get_tuned_folder
 from fedsim.store import schema, tags
 from fedsim.store.database import RunRow, Store
 from fedsim.store.event_writer import sanitize_text
-from fedsim.store.plans import store_plan
+from fedsim.store.plan_writer import store_plan
+
+MAX_CHANGED_RUNS = 15_000
+"""The most runs that a service tags or deletes in one request."""
 
 
 class ServiceStore(Store):
@@ -54,7 +57,8 @@ class ServiceStore(Store):
     def change(self, route: str, runs: Collection[str], **fields: object) -> int:
         """Ask the service to change runs, and return their number."""
         with self._service.explaining_errors():
-            return int(self._service.post(route, runs=[*runs], **fields)["changed"])
+            parts = schema.split_parameters([*runs], MAX_CHANGED_RUNS)
+            return sum(int(self._service.post(route, runs=part, **fields)["changed"]) for part in parts)
 
     def _copy_list(self) -> None:
         if not self._service.can_export():

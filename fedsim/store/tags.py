@@ -14,8 +14,10 @@ from sqlalchemy import delete, select
 from fedsim.core.errors import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store
+from fedsim.store.deletion_log import log_deletions
 from fedsim.store.event_writer import build_upsert, sanitize_text
 from fedsim.store.plans import delete_unused_plans
+from fedsim.store.rights import DELETE, READ, may
 
 MAX_TAG_LENGTH = 100
 
@@ -47,7 +49,8 @@ def remove_tag(store: Store, runs: Collection[str], tag: str) -> int:
     """Remove a tag from runs and return how many runs had it."""
     tags = schema.tags.c
     with store.write_transaction() as connection:
-        return connection.execute(delete(schema.tags).where(tags.run.in_(runs), tags.tag == tag)).rowcount
+        is_selected = schema.is_among(connection, tags.run, runs)
+        return connection.execute(delete(schema.tags).where(is_selected, tags.tag == tag)).rowcount
 
 
 def read_tags(store: Store, among: Collection[str] | None = None) -> dict[str, dict[str, str]]:
@@ -57,9 +60,11 @@ def read_tags(store: Store, among: Collection[str] | None = None) -> dict[str, d
     """
     tags_by_run: dict[str, dict[str, str]] = {}
     table = schema.tags
-    query = select(table) if among is None else select(table).where(table.c.run.in_(among))
+    query = select(table)
     with store.read_connection() as connection:
-        if connection.dialect.has_table(connection, table.name):
+        if among is not None:
+            query = query.where(schema.is_among(connection, table.c.run, among))
+        if may(connection, READ, table):
             for row in connection.execute(query.order_by(table.c.time, table.c.tag)).mappings():
                 tags_by_run.setdefault(row["run"], {})[row["tag"]] = row["note"]
     return tags_by_run
@@ -69,7 +74,11 @@ def read_tags(store: Store, among: Collection[str] | None = None) -> dict[str, d
 def delete_run_rows(store: Store, runs: Collection[str]) -> None:
     """Delete the given runs from the database with their metrics, notices and tags, in one transaction."""
     with store.write_transaction() as connection:
-        folders = [*connection.scalars(select(schema.runs.c.folder).where(schema.runs.c.run.in_(runs)))]
-        for table in (table for table in schema.metadata.tables.values() if "run" in table.c):
-            connection.execute(delete(table).where(table.c.run.in_(runs)))
-        delete_unused_plans(connection, folders)
+        recorded = schema.runs.c
+        query = select(recorded.run, recorded.folder).where(schema.is_among(connection, recorded.run, runs))
+        folders = {run: folder for run, folder in connection.execute(query) if folder}
+        for table in schema.metadata.tables.values():
+            if "run" in table.c and (table not in schema.ADDED_TABLES or may(connection, DELETE, table)):
+                connection.execute(delete(table).where(schema.is_among(connection, table.c.run, runs)))
+        delete_unused_plans(connection, [*folders.values()])
+        log_deletions(connection, folders)

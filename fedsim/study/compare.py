@@ -34,6 +34,7 @@ from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_map
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
+from fedsim.store.missing_rounds import update_stored_plan
 from fedsim.store.service_sink import send_study_plan
 from fedsim.study.cards.progress import Progress
 from fedsim.study.client_weights import note_equal_client_weights
@@ -368,6 +369,8 @@ def _run_seeds(
         planned = read_plan(folder)
         noted = zip(folders, notes, strict=True)
         write_plan(folder, {path.name: replace(planned[path.name], conditions=note) for path, note in noted})
+    if scenario.metrics.store is not None:
+        update_stored_plan(scenario.metrics.store, folders)
     send_study_plan(folder, scenario.metrics.service, scenario.metrics.token_env)
     return comparisons
 

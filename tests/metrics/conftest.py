@@ -85,6 +85,8 @@ def postgres_server() -> Iterator[Server]:
         start()
 
     call(binaries / "initdb", "-D", cluster, "-U", "fedsim", "-A", "trust", "-E", "UTF8", "--no-sync")
+    # The roles that tests create need their passwords.
+    (cluster / "pg_hba.conf").write_text("host all fedsim 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 password\n")
     start()
     yield Server(f"postgresql://fedsim@127.0.0.1:{port}/postgres", restart)
     call(binaries / "pg_ctl", "-D", cluster, "-m", "immediate", "stop")

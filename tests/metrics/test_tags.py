@@ -137,7 +137,7 @@ def test_delete_asks_first_and_removes_folders_only_on_request(
     assert capsys.readouterr().err
     assert len(listed(capsys)) == 4
     assert main(["delete", "a1", "--yes"]) == 0
-    assert (home / "runs/pair/one").is_dir()
+    assert (home / "runs/pair/one" / METADATA_FILE).is_file()
     (home / "runs/b" / METADATA_FILE).write_text('{"run": "another"}')
     (home / "runs/pair/two/notes.txt").touch()
     assert main(["delete", "a2", "b1", "--yes", "--folders"]) == 0

@@ -18,6 +18,7 @@ from fedsim.service.app import create_app
 from fedsim.service.assets import ASSETS, DASHBOARD_FILES
 from fedsim.service.tokens import adopt_runs, read_token_file
 from fedsim.store import schema
+from fedsim.store.event_writer import write_events
 from fedsim.store.service_sink import send_study_plan
 from tests.docs.test_pages import DOCS, read_code_blocks
 from tests.service.conftest import TOKEN, AccessRules, Client, complete_run, round_done, run_started
@@ -74,7 +75,8 @@ def test_only_the_owner_changes_a_run_on_any_route(store, serve):
         assert dump(store) == before
         assert client.post(route, json=body, headers=bearer("A")).status_code == 200
         assert dump(store) != before
-    assert sum(map(len, dump(store))) == 1
+    # The schema's version, the start of the log of deletions, and the entry in it.
+    assert sum(map(len, dump(store))) == 3
 
 
 def test_a_replaced_token_keeps_its_runs_and_another_cannot_relabel_them(store, serve):
@@ -108,7 +110,8 @@ def test_no_route_shows_a_password_that_is_stored_or_that_an_old_sender_sends(st
     sent = list_events("sent", "postgresql://me:s3cret@db/lab")
     assert client.post("/api/events", json=[*map(event_to_dict, sent)]).status_code == 200
     assert "s3cret" not in repr([[*row] for table in dump(store) for row in table])
-    store.write(list_events("a", "postgresql://me:s3cret@db/lab?sslpassword=s3cret"))
+    with store.write_transaction() as connection:
+        write_events(connection, list_events("a", "postgresql://me:s3cret@db/lab?sslpassword=s3cret"))
     for path, methods in client.get("/openapi.json").json()["paths"].items():
         if "get" in methods and not path.endswith("stream"):
             response = client.get(path.format(run="a"), params={"run": ["a", "sent"], "metric": "test_accuracy"})

@@ -12,6 +12,7 @@ from fedsim.analysis import frames
 from fedsim.analysis.results.study_plan import read_plan
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
+from fedsim.metrics.passwords import hide_address_password
 from fedsim.run_folder.discovery import is_run_folder, list_runs
 from fedsim.store.database import RunRow, Store
 from fedsim.store.run_folders import read_row
@@ -55,12 +56,14 @@ def open_runs(
         database,
         rows,
     ):
-        if scenario is not None and database is not None:
-            trials = find_trials(database)
+        if scenario is not None:
             rows = [row for row in rows if row.name == scenario.name or row.name.startswith(f"{scenario.name}: ")]
+        if database is not None and (is_database or scenario is not None):
+            trials = find_trials(database)
             rows = [row for row in rows if row.run not in trials]
         if not rows and not missing:
-            raise ScenarioError(f"{arguments[0]}: the database has no such run; start one with `fedsim run`")
+            source = hide_address_password(arguments[0])
+            raise ScenarioError(f"{source}: the database has no such run; start one with `fedsim run`")
         if database is not None:
             database.fetch(rows)
         yield database, [*rows, *missing]

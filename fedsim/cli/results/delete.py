@@ -29,7 +29,7 @@ def delete(
     from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
     from fedsim.run_folder.writer import RunFolder
-    from fedsim.store.deletion import plan_deletion, remember_deletion
+    from fedsim.store.deletion import plan_deletion
     from fedsim.store.tags import delete_run_rows
 
     with open_database_for_writing(choose_results_database(runs, store)) as database:
@@ -54,7 +54,6 @@ def delete(
                 stack.callback(locked[-1].release)
             if ids:
                 delete_run_rows(database, ids)
-            remember_deletion(database, {row.run for row in rows if row.folder} - {*removed.values()})
             if folders:
                 for folder in locked:
                     folder.clear()

@@ -76,17 +76,21 @@ def _open_database(store: str) -> tuple[Store, bool]:
 
     from fedsim.analysis.frames import open_database_for_reading, resolve_database_location
     from fedsim.core import ScenarioError
+    from fedsim.metrics.passwords import describe_error, hide_address_password
     from fedsim.store.database import Store
-    from fedsim.store.schema import StoreError
+    from fedsim.store.rights import WRITE
+    from fedsim.store.schema import StoreError, runs
 
     address = resolve_database_location(store)
     try:
-        return Store(address, busy_s=10.0), True
+        database = Store(address, busy_s=10.0)
     except (OperationalError, OSError):
         return open_database_for_reading(address), False
     except (SQLAlchemyError, StoreError) as error:
-        reason = " ".join(str(getattr(error, "orig", None) or error).split())
-        raise ScenarioError(f"{address}: cannot be used as a database: {reason}") from error
+        raise ScenarioError(
+            f"{hide_address_password(str(address))}: cannot be used as a database: {describe_error(error)}"
+        ) from error
+    return database, database.rights.allow(WRITE, runs)
 
 
 def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:

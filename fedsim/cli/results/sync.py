@@ -49,7 +49,12 @@ def sync(
     with closing(client), closing(RunFolderReader()) as reader:
         _check_service(client)
         shown = -PROGRESS_EVERY_S
+        named = {str(resolve_path(path)) for path in paths}
         for number, folder in enumerate((run for path in paths for run in walk_runs(str(resolve_path(path)))), 1):
+            if folder not in named and _is_deleted(reader, folder):
+                typer.echo(f"{folder}: skipped, because the run was deleted; give this folder to send it", err=True)
+                counts["skipped"] += 1
+                continue
             if time.monotonic() >= shown + PROGRESS_EVERY_S:
                 typer.echo(f"{number}/{total} {folder}", err=True)
                 shown = time.monotonic()
@@ -73,6 +78,15 @@ def _check_service(client: ServiceClient) -> None:
         if not client.can_export():
             effect = "so all rounds are sent, and no tags or labels; upgrade it"
             typer.echo(f"{client.url}: the service is of fedsim 0.7 or earlier, {effect}", err=True)
+
+
+def _is_deleted(reader: RunFolderReader, folder: str) -> bool:
+    from fedsim.run_folder.state import read_run_id
+    from fedsim.store.deleted_runs import ask_own_database
+    from fedsim.store.run_folders import describe_run
+
+    absences = ask_own_database(reader, [describe_run(folder, {"run": read_run_id(Path(folder))})])
+    return bool(absences and absences.deleted)
 
 
 def _send(client: ServiceClient, reader: RunFolderReader, folder: Path) -> dict[str, int]:

@@ -25,13 +25,13 @@ def tag(
     from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
     from fedsim.store import tags
-    from fedsim.store.selection import select_runs
+    from fedsim.store.selection import RunFinder
 
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")
     tags.check_tag(word)
     with open_database_for_writing(choose_results_database([run], store)) as database:
-        ids = [row.run for row in select_runs(database.runs(), [run])]
+        ids = [row.run for row in RunFinder(database.runs()).find(run)]
         if remove:
             count = tags.remove_tag(database, ids, word)
             if not count:
