@@ -1,11 +1,16 @@
-"""Compare LoRA fine-tuning in fedsim and in a plain peft loop: `python -m benchmarks.fine_tuning`.
+"""Time whole rounds of LoRA fine-tuning in fedsim, in a plain peft loop and in TRL's trainer.
 
-Each runs in a new process with one thread. It loads the model, tokenizes the same table,
-takes the same number of AdamW steps on batches of the same shape, and computes the test loss before and after.
-The plain loop trains on the clients' rows in turn and averages nothing. The benchmark prints each system's CPU
-time and peak memory, including its start, and the size of fedsim's run folder.
+    python -m benchmarks.fine_tuning [minilm distilgpt2 smollm2] [--banking77 train.csv] [--alpaca code_alpaca_2k.json]
+                                     [--equal] [--trl] [--rounds 3] [--save]
 
-The first call downloads the model. Other models need `--model NAME`.
+Without the files, the texts are random words of like lengths. With `--equal`, they all have one length.
+
+Each system runs in a new process on one core, in float32, with the model's dropout and adapters of rank 8. In a round,
+two clients take AdamW steps, and the test set is scored. The first round is not timed, and a ratio is the median of the
+other rounds' ratios. The loop gets fedsim's very batches, pads each to its longest text, and averages nothing.
+
+`--trl` needs `pip install trl`. The trainer gets the round's texts and groups them by length, so its batches differ.
+Its packing needs FlashAttention, and so a GPU. TRL has no classifier, so MiniLM gets the trainer of transformers.
 """
 
 from __future__ import annotations
@@ -15,138 +20,253 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
 
-CONTESTANTS = ("peft", "fedsim")
-CLIENTS, RANK, LR, TEST_ROWS = 2, 8, 1e-3, 8
-WORDS = "the a server client model update round sends trains averages slow fast and with while new".split()  # noqa: SIM905
+import numpy as np
+
+Job = dict[str, Any]
+Clock = Callable[[], float]
+CLIENTS = 2
+TEST_BATCHES = 2
+WORDS = "the a server client model update round sends trains slow fast and with while new".split()  # noqa: SIM905
 
 
-def write_tables(folder: Path, job: argparse.Namespace) -> None:
-    """Write prompts and responses that are longer than the limit, so that every batch has the full length."""
-    import numpy as np
+@dataclass(frozen=True)
+class Case:
+    """A model with its adapted layers, and a client's work in a round."""
 
-    stream = np.random.default_rng(0)
-    for name, count in {"train": CLIENTS * job.steps * job.batch_size, "test": TEST_ROWS}.items():
-        texts = [[" ".join(stream.choice(WORDS, size)) for size in (job.tokens // 8, job.tokens)] for _ in range(count)]
-        rows = [{"question": one, "answer": f" {other}", "site": k % CLIENTS} for k, (one, other) in enumerate(texts)]
-        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    path: str
+    targets: tuple[str, ...]
+    batch_size: int
+    steps: int
+    classifies: bool = False
 
 
-def run_fedsim(job: argparse.Namespace) -> float:
-    import fedsim
+CASES = {
+    "minilm": Case("sentence-transformers/all-MiniLM-L6-v2", ("query", "value"), 32, 4, classifies=True),
+    "distilgpt2": Case("distilbert/distilgpt2", ("c_attn",), 8, 2),
+    "smollm2": Case("HuggingFaceTB/SmolLM2-135M-Instruct", ("q_proj", "v_proj"), 4, 2),
+}
 
-    columns = {"prompt": "question", "response": "answer", "client": "site", "max_length": job.tokens}
-    model = {"path": job.model, "head": "causal_lm", "dtype": job.dtype, "lora": {"rank": RANK}}
+
+def read_rows(case: Case, options: argparse.Namespace) -> Any:
+    import pandas as pd
+
+    if case.classifies and options.banking77:
+        return pd.read_csv(options.banking77)
+    if not case.classifies and options.alpaca:
+        return pd.read_json(options.alpaca)
+    generator = np.random.default_rng(0)
+
+    def draw(typical: int, spread: float) -> list[str]:
+        lengths = generator.lognormal(np.log(typical), 0.0 if options.equal else spread, 2000)
+        return [" ".join(generator.choice(WORDS, max(1, round(length)))) for length in lengths]
+
+    if case.classifies:
+        return pd.DataFrame({"text": draw(12, 0.55), "category": np.arange(2000) % 77})
+    return pd.DataFrame({"instruction": draw(15, 0.3), "input": draw(8, 0.9), "output": draw(55, 0.9)})
+
+
+def prepare_job(case: Case, options: argparse.Namespace, folder: Path) -> Job:
+    """Write the tables, and return the scenario with the tokens of each batch that fedsim will draw."""
+    from fedsim.clients.batches import draw_batches
+    from fedsim.engine.experiment import build_experiment
+    from fedsim.scenario import from_dict
+
+    rows = read_rows(case, options).sample(frac=1, random_state=0)
+    tested = TEST_BATCHES * case.batch_size
+    data: dict[str, Any] = {"dataset": "table", "clients": CLIENTS, "max_length": 256}
+    for key, part in ("test_path", rows[:tested]), ("path", rows[tested:]):
+        data[key] = str(folder / f"{key}.jsonl")
+        part.to_json(data[key], orient="records", lines=True)
+    model: dict[str, Any] = {"name": "huggingface", "path": case.path, "dtype": "float32", "chat_template": False}
+    model["lora"] = {"rank": 8, "alpha": 8, "targets": case.targets}
+    if case.classifies:
+        model["head"] = "sequence_classification"
+        data |= {"text": "text", "label": "category"}
+    else:
+        model["head"] = "causal_lm"
+        data |= {"prompt": "instruction", "input": "input", "response": "output"}
     scenario = {
         "name": "fine-tuning",
-        "rounds": job.rounds,
-        "data": {"dataset": "table", "path": "train.jsonl", "test_path": "test.jsonl", **columns},
-        "model": {"name": "huggingface", **model},
-        "client": {"local_steps": job.steps, "batch_size": job.batch_size, "optimizer": "adamw", "lr": LR},
-        "evaluate": {"every": job.rounds},
+        "rounds": 1 + options.rounds,
+        "data": data,
+        "model": model,
+        "client": {"local_steps": case.steps, "batch_size": case.batch_size, "optimizer": "adamw", "lr": 1e-3},
+        "evaluate": {"every": 1},
         "engine": {"kind": "serial"},
     }
-    return fedsim.run(scenario, out="run", overwrite=True).final["test_loss"]
+    experiment = build_experiment(from_dict(scenario))
+    loaded: Any = experiment.data
+    columns = loaded.input_fields.columns
+
+    def list_texts(x: Any, y: Any) -> list[dict[str, Any]]:
+        texts = []
+        for row, target in zip(x, y, strict=True):
+            ids = row[columns["input_ids"]][row[columns["attention_mask"]] != 0].tolist()
+            if case.classifies:
+                texts.append({"input_ids": ids, "labels": int(target)})
+            else:
+                # transformers shifts the labels itself.
+                texts.append({"input_ids": ids, "labels": [-100, *target[: len(ids) - 1].tolist()]})
+        return texts
+
+    clients = np.arange(CLIENTS)
+    rounds = []
+    for number in range(1, 2 + options.rounds):
+        batches = draw_batches(
+            experiment.local_training, experiment.scenario.seed, number, clients, loaded.num_examples
+        )
+        examples = loaded.rows(clients, batches.positions.reshape(CLIENTS, -1))
+        rounds.append([list_texts(x, y) for x, y in zip(examples.x, examples.y, strict=True)])
+    test = list_texts(loaded.test.x, loaded.test.y)
+    return {"scenario": scenario, "rounds": rounds, "test": test, "classes": loaded.num_classes}
 
 
-def load_peft_model(job: argparse.Namespace) -> Any:
-    import torch
+def run_fedsim(case: Case, job: Job, clock: Clock) -> Iterator[float]:
+    import fedsim
+
+    ends: list[float] = []
+    fedsim.run(job["scenario"], out="run", callbacks=lambda *_: ends.append(clock()))
+    yield from np.diff(ends)
+
+
+def load_peft_model(case: Case, job: Job) -> tuple[Any, Any]:
+    """Return the model, and a function that pads a batch to its longest text."""
+    import transformers as tf
     from peft import LoraConfig, get_peft_model
-    from transformers import AutoModelForCausalLM
 
-    torch.set_num_threads(1)
-    torch.manual_seed(0)
-    base = AutoModelForCausalLM.from_pretrained(job.model, dtype=job.dtype, use_cache=False)
-    return get_peft_model(base, LoraConfig(r=RANK, task_type="CAUSAL_LM"))
-
-
-def read_batches(job: argparse.Namespace, name: str, site: int | None = None) -> Sequence[dict[str, Any]]:
-    import torch
-    from transformers import AutoTokenizer
-
-    tokenizer, ids, labels = AutoTokenizer.from_pretrained(job.model), [], []
-    for row in map(json.loads, Path(job.folder, f"{name}.jsonl").read_text().splitlines()):
-        if site in (None, row["site"]):
-            text = row["question"]
-            if tokenizer.chat_template:
-                turns = [{"role": "user", "content": text}]
-                text = tokenizer.apply_chat_template(turns, tokenize=False, add_generation_prompt=True)
-            prompt, response = tokenizer([text, row["answer"]])["input_ids"]
-            ids.append((prompt + response)[: job.tokens])
-            labels.append(([-100] * len(prompt) + response)[: job.tokens])
-    parts = (torch.tensor(one).split(job.batch_size) for one in (ids, labels))
-    return [{"input_ids": x, "labels": y} for x, y in zip(*parts, strict=True)]
+    tokenizer = tf.AutoTokenizer.from_pretrained(case.path)
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    if case.classifies:
+        base = tf.AutoModelForSequenceClassification.from_pretrained(case.path, num_labels=job["classes"])
+        pad = tf.DataCollatorWithPadding(tokenizer)
+    else:
+        base = tf.AutoModelForCausalLM.from_pretrained(case.path, dtype="float32", use_cache=False)
+        pad = tf.DataCollatorForSeq2Seq(tokenizer)
+    task = "SEQ_CLS" if case.classifies else "CAUSAL_LM"
+    return get_peft_model(base, LoraConfig(r=8, target_modules=list(case.targets), task_type=task)), pad
 
 
-def train(model: Any, batches: Sequence[dict[str, Any]]) -> None:
+def run_loop(case: Case, job: Job, clock: Clock) -> Iterator[float]:
     import torch
 
-    optimizer = torch.optim.AdamW([one for one in model.train().parameters() if one.requires_grad], LR, weight_decay=0)
-    for batch in batches:
-        model(**batch).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
+    model, pad = load_peft_model(case, job)
+
+    def split(texts: list[Any]) -> list[Any]:
+        return [pad(texts[first : first + case.batch_size]) for first in range(0, len(texts), case.batch_size)]
+
+    test = split(job["test"])
+    for texts in job["rounds"]:
+        clients = [split(own) for own in texts]
+        began = clock()
+        for batches in clients:
+            optimizer = torch.optim.AdamW([weight for weight in model.train().parameters() if weight.requires_grad])
+            for batch in batches:
+                model(**batch).loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        with torch.no_grad():
+            for batch in test:
+                float(model.eval()(**batch).loss)
+        yield clock() - began
 
 
-def evaluate(model: Any, batches: Sequence[dict[str, Any]]) -> float:
-    import torch
+def run_trl(case: Case, job: Job, clock: Clock) -> Iterator[float]:
+    import transformers as tf
+    import trl
+    from datasets import Dataset
 
-    with torch.no_grad():
-        return sum(float(model.eval()(**batch).loss) for batch in batches) / len(batches)
+    model, pad = load_peft_model(case, job)
+    settings = {
+        "per_device_train_batch_size": case.batch_size,
+        "per_device_eval_batch_size": case.batch_size,
+        "num_train_epochs": 1,
+        "train_sampling_strategy": "group_by_length",
+        "gradient_checkpointing": False,
+        "bf16": False,
+        "use_cpu": True,
+        "max_grad_norm": 0,
+        "save_strategy": "no",
+        "report_to": "none",
+    }
+    test = Dataset.from_list(job["test"])
+    if case.classifies:
+        trainer = tf.Trainer(model, tf.TrainingArguments(**settings), pad, test, test)
+    else:
+        config = trl.SFTConfig(**settings, dataset_kwargs={"skip_prepare_dataset": True})
+        trainer = trl.SFTTrainer(model, config, pad, test, test, pad.tokenizer)
+    for texts in job["rounds"]:
+        began = clock()
+        for own in texts:
+            trainer.train_dataset = Dataset.from_list(own)
+            trainer.train()
+        trainer.evaluate()
+        yield clock() - began
 
 
-def run_peft(job: argparse.Namespace) -> float:
-    model, test = load_peft_model(job), read_batches(job, "test")
-    sites = [read_batches(job, "train", site) for site in range(CLIENTS)]
-    evaluate(model, test)
-    for batches in sites * job.rounds:
-        train(model, batches)
-    model.save_pretrained("adapter")
-    return evaluate(model, test)
+SYSTEMS = {"loop": run_loop, "fedsim": run_fedsim, "trl": run_trl}
 
 
-def measure(system: str, folder: Path) -> tuple[float, int]:
-    """Run one system in a new process, and return its CPU seconds and its peak resident memory in bytes."""
-    command = [sys.executable, "-m", "benchmarks.fine_tuning", *sys.argv[1:], "--run", system, "--folder", folder]
-    with open(folder / "log", "w") as log:
-        child = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | {"OMP_NUM_THREADS": "1"})
-        _, status, usage = os.wait4(child.pid, 0)
-    child.returncode = os.waitstatus_to_exitcode(status)
-    if child.returncode:
-        sys.exit(f"{system} failed:\n{(folder / 'log').read_text()[-3000:]}")
-    return usage.ru_utime + usage.ru_stime, 1024 * usage.ru_maxrss
+def run_system(system: str, name: str, options: argparse.Namespace) -> None:
+    os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
+    os.chdir(options.folder)
+    clock = time.process_time if options.cpu else time.perf_counter
+    seconds = list(SYSTEMS[system](CASES[name], json.loads(Path("job.json").read_text()), clock))
+    # `ru_maxrss` would count the parent's memory at the fork.
+    peak = int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+    Path("result.json").write_text(json.dumps([seconds[-options.rounds :], 1024 * peak]))
+
+
+def measure(name: str, options: argparse.Namespace, environment: dict[str, str]) -> list[str]:
+    """Return a case's row of the table."""
+    cells = [CASES[name].path.partition("/")[2]]
+    plain = None
+    with TemporaryDirectory() as folder:
+        Path(folder, "job.json").write_text(json.dumps(prepare_job(CASES[name], options, Path(folder))))
+        for system in SYSTEMS if options.trl else ("loop", "fedsim"):
+            command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--run", system, name, "--folder", folder]
+            child = subprocess.run(command, capture_output=True, text=True, env=environment)
+            if child.returncode:
+                sys.exit(f"{system} failed:\n{child.stderr[-3000:]}")
+            seconds, peak = json.loads(Path(folder, "result.json").read_text())
+            speed = f"{median(seconds):.1f} s" if plain is None else f"{median(np.divide(plain, seconds)):.2f} times"
+            cells.append(f"{speed}, {peak / 1e9:.2f} GB")
+            plain = plain or seconds
+    return cells
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--dtype", default="auto", help="the number format of the frozen base")
-    for name, default in {"tokens": 128, "batch-size": 4, "steps": 4, "rounds": 2}.items():
-        parser.add_argument(f"--{name}", type=int, default=default)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", default=list(CASES))
+    parser.add_argument("--banking77", help="a CSV file with the columns text and category")
+    parser.add_argument("--alpaca", help="a JSON file with the keys instruction, input and output")
+    parser.add_argument("--equal", action="store_true", help="draw texts of one length")
+    parser.add_argument("--trl", action="store_true", help="also time TRL's trainer")
+    parser.add_argument("--rounds", type=int, default=3, help="the number of timed rounds")
+    parser.add_argument("--cpu", action="store_true", help="count CPU time, for a rough idea on a busy machine")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
-    parser.add_argument("--run", choices=CONTESTANTS, help=argparse.SUPPRESS)
+    parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
     parser.add_argument("--folder", help=argparse.SUPPRESS)
-    job = parser.parse_args()
-    if job.run:
-        os.chdir(job.folder)
-        {"peft": run_peft, "fedsim": run_fedsim}[job.run](job)
+    options = parser.parse_args()
+    if options.run:
+        run_system(*options.run, options)
         return
+    if options.equal and (options.banking77 or options.alpaca):
+        parser.error("--equal draws its own texts; leave out the files")
+    # Importing fedsim holds MKL to AVX2, which must not slow the other systems down.
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
     from benchmarks.report import publish, table
-    from fedsim.models.pretrained.files import find_model_files
 
-    find_model_files(job.model, ".", None, with_code=False)  # No system should pay for the download.
-    with TemporaryDirectory() as name:
-        folder = Path(name)
-        write_tables(folder, job)
-        measured = [measure(system, folder) for system in CONTESTANTS]
-        size = sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file())
-    plain, ours = ([f"{seconds:.0f}", f"{peak / 1e9:.2f} GB"] for seconds, peak in measured)
-    rows = [["Plain peft loop", *plain, "-"], ["fedsim", *ours, f"{size / 1e6:.1f} MB"]]
-    publish("Fine-tuning", table(["", "CPU seconds", "Peak memory", "Run folder"], rows), job.save)
+    rows = [measure(name, options, environment) for name in options.cases]
+    header = ["Model", "Plain loop: round, peak memory", "fedsim: speed, peak memory", "TRL"][: len(rows[0])]
+    publish("Texts of equal length" if options.equal else "Fine-tuning", table(header, rows), options.save)
 
 
 if __name__ == "__main__":

@@ -37,6 +37,8 @@ from fedsim.clients.kernels.kernel_selection import has_convolutions
 from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.native.examples import Batch, Dataset
 from fedsim.clients.kernels.native.selection import is_small
+from fedsim.clients.kernels.text.parts import TextParts
+from fedsim.clients.kernels.text.token_scores import TokenScorer
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import get_known_table
 from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
@@ -48,6 +50,7 @@ from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
+from fedsim.core.text_plan import TextPlan
 from fedsim.data import Partitioned, QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
@@ -70,7 +73,7 @@ from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.metric import BatchStatistics
 from fedsim.task.metrics.accuracy import Accuracy
 from fedsim.task.output_check import compute_checked_losses, require_fitting_metrics, require_independent_examples
-from fedsim.task.scoring import Scorer
+from fedsim.task.scoring import Scorer, is_built_in
 
 log = logging.getLogger(__name__)
 
@@ -116,6 +119,7 @@ class Evaluator:
     batch_size : the number of examples in a batch. By default, `choose_batch_size` decides.
     sized_for : the device for which the default batch size is chosen, if the workers use another device than `device`.
     kernel : the name of the implementation of local training. Evaluation computes convolutions in the same way.
+    text : what a pretrained text model may skip.
 
     Raises
     ------
@@ -139,6 +143,7 @@ class Evaluator:
         *,
         rules: Behaviors = CURRENT,
         earlier_kernels: bool = False,
+        text: TextPlan | None = None,
     ) -> None:
         self._rules = rules
         self.array_device = TrainingDevice(device) if isinstance(device, str) else device
@@ -171,7 +176,7 @@ class Evaluator:
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module = module.to(self._device)
         self._name = format_model_name(config, module)
-        self.use_training_kernel_speedups(kernel, earlier=earlier_kernels)
+        self.use_training_kernel_speedups(kernel, earlier=earlier_kernels, text=text)
         self.layout = build_parameter_layout(self._module, config.buffer_mode)
         self._is_custom = (
             config.is_custom_module or self._loss.is_custom
@@ -185,8 +190,8 @@ class Evaluator:
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
-    def use_training_kernel_speedups(self, kernel: str, *, earlier: bool = False) -> None:
-        """Make evaluation use the same convolution speedups as the local training implementation named `kernel`."""
+    def use_training_kernel_speedups(self, kernel: str, *, earlier: bool = False, text: TextPlan | None = None) -> None:
+        """Make evaluation use the same speedups as the local training implementation named `kernel`."""
         if earlier:
             self._rules &= KERNELS_OF_0_3
         self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, rules=self._rules)
@@ -196,6 +201,25 @@ class Evaluator:
             with suppress(UnsupportedError):
                 self._forward = NativeForward(self._module, self.data.input_shape, self._rules, table)
         self._kernel = kernel
+        self._text_plan = text
+
+    @cached_property
+    def _text(self) -> TextParts | None:
+        plan = self._text_plan
+        if plan is None or plan.obstacle is not None or self._cached_forward is not None:
+            return None
+        return TextParts(self._module, find_input_fields(self.data), self._loss, plan, self.batch_size)
+
+    @cached_property
+    def _token_scorer(self) -> TokenScorer | None:
+        # A user's metric may depend on what a batch holds.
+        if self._text is None or not self._text.predicts_tokens or not all(map(is_built_in, self.metrics)):
+            return None
+        return TokenScorer(self._text, self._scorer)
+
+    @property
+    def _test_batch_size(self) -> int:
+        return self.batch_size if self._token_scorer is None else self._token_scorer.widen_batch(self.batch_size)
 
     @cached_property
     def _cached_forward(self) -> CachedForward | None:
@@ -210,6 +234,8 @@ class Evaluator:
         return forward if batch_bytes <= forward.cache.budget else None
 
     def _compute_output(self, x: Tensor) -> Tensor:
+        if self._text is not None and not self._text.predicts_tokens:
+            return self._text.classify(x)
         return (self._from_features or self._forward)(x)
 
     @cached_property
@@ -283,7 +309,7 @@ class Evaluator:
         """
         if self._quadratic is not None:
             return self._quadratic.evaluate(params)
-        count = -(-len(self._test) // self.batch_size)
+        count = -(-len(self._test) // self._test_batch_size)
         batches = (run or self.run)(partial(Evaluator._evaluate_test_batches, params=params), count)
         results = {"loss": self._combine_losses([part for part, _ in batches])}
         for index, metric in enumerate(self.metrics):
@@ -349,13 +375,25 @@ class Evaluator:
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._load_model_for_evaluation(params) as is_independent:
             for examples, owners in batches:
-                output, y = self._run_examples(examples)
                 ends = np.append(np.flatnonzero(owners[1:] != owners[:-1]), len(owners) - 1)
                 clients = owners[ends]
                 sizes = ends - np.append(-1, ends[:-1])
+                if self._token_scorer is not None and isinstance(examples, Examples):
+                    measurements += zip(clients.tolist(), self._measure_texts(examples, sizes), strict=True)
+                    continue
+                output, y = self._run_examples(examples)
                 outputs = [output] if self._counts_hits else output.split_with_sizes(sizes.tolist())
                 measurements += zip(clients.tolist(), self._measure_parts(outputs, y, sizes), strict=True)
             return EvaluationChunkResults(measurements, is_independent())
+
+    def _measure_texts(self, examples: Examples, sizes: Ids) -> Iterator[BatchStatistics]:
+        """Measure a language model's first metric on consecutive examples, with the model that is loaded by then."""
+        assert self._token_scorer is not None
+        x = copy_to_tensor(examples.x, self._device).split_with_sizes(sizes.tolist())
+        y = copy_to_tensor(examples.y, self._device).split_with_sizes(sizes.tolist())
+        for texts, targets in zip(x, y, strict=True):
+            _, (measured,) = self._token_scorer.score(self.metrics[:1], texts, targets)
+            yield measured
 
     def open_in_place(self, data: ClientData) -> Dataset | None:
         """Return the data as the native library reads it, if that library runs the whole loaded model."""
@@ -387,17 +425,26 @@ class Evaluator:
         forward = self._compute_output if predict is None else partial(predict, self._module)
         loaded = None
 
-        def compute_output(row: int, x: Tensor) -> Tensor:
+        def load(row: int) -> None:
             nonlocal loaded
             if row != loaded:
                 self._load_model(weights, [stack[row] for stack in stacks], buffers[row])
                 loaded = row
+
+        def compute_output(row: int, x: Tensor) -> Tensor:
+            load(row)
             # Inputs with another memory alignment would round differently.
             return forward(x.clone())
 
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._evaluating():
             for examples, rows, sizes in blocks:
+                if self._token_scorer is not None and predict is None:
+                    scores = self._measure_texts(examples, sizes)
+                    for row in rows.tolist():
+                        load(row)
+                        measurements.append((row, next(scores)))
+                    continue
                 x = copy_to_tensor(examples.x, self._device)
                 outputs: Iterable[Tensor]
                 if is_stacked:
@@ -460,6 +507,9 @@ class Evaluator:
         outputs = []
         measured = []
         with self._load_model_for_evaluation(params) as is_independent:
+            if self._token_scorer is not None:
+                scores = [self._token_scorer.score(self.metrics, *self._get_test_batch(number)) for number in chunks]
+                return EvaluationChunkResults(scores, is_independent())
             for output, y, is_large in self._run_test_batches(chunks):
                 if self._loss.couples_examples:
                     outputs.append(output.float().cpu().numpy().copy())
@@ -495,7 +545,7 @@ class Evaluator:
         """Return a test batch's outputs and targets, and whether large inputs were read for it."""
         if self._from_features is None:
             x, y = self._get_test_batch(number)
-            return self._forward(x), y, x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
+            return self._compute_output(x), y, x.is_cpu and x.nbytes >= LARGE_BATCH_BYTES
         rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
         sizes = [0]
 
@@ -510,7 +560,7 @@ class Evaluator:
     def _get_test_batch(self, number: int) -> tuple[Tensor, Tensor]:
         """Return a copy of one test batch. The batch is cached on the GPU for later evaluations if memory allows."""
         if number not in self._cached_batches:
-            rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
+            rows = slice(number * self._test_batch_size, (number + 1) * self._test_batch_size)
             x = self._test.x[rows]
             y = self._test.y[rows]
             read = as_readonly_tensor if isinstance(self._forward, NativeForward) else copy_to_tensor

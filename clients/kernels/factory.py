@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import prod
 from typing import Any
@@ -32,9 +32,12 @@ from fedsim.clients.kernels.quadratic import QuadraticHookRunner, QuadraticKerne
 from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
+from fedsim.clients.kernels.text.parts import TextParts
+from fedsim.clients.kernels.text.planning import plan_text
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import get_known_table
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, TargetSpec
+from fedsim.core.model_input_fields import find_input_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
@@ -81,10 +84,16 @@ class KernelFactory:
             self.config, self.module, self.data, self.work, choice, lambda: self._read_trial_batch()[0]
         )
         if self.features is None:
-            return choice
+            return self._add_text_plan(choice)
         kernel = "sequential" if choice.tuning is None else choice.kernel
         reason = f"{prod(self.features.backbone.feature_shape)} cached features of a frozen backbone per example"
         return KernelChoice(kernel, 1, reason, choice.uses_backward, tuning=choice.tuning)
+
+    def _add_text_plan(self, choice: KernelChoice) -> KernelChoice:
+        plan = plan_text(self.config, self.work, self.module, self.data, self.loss)
+        if plan is None or choice.kernel != "sequential":
+            return choice
+        return replace(choice, reason=plan.describe(), text=plan)
 
     def _choose_for_whole_model(self) -> KernelChoice:
         targets = TargetSpec.from_data(self.data)
@@ -200,6 +209,8 @@ class KernelFactory:
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
             options["uses_backward"] = choice.uses_backward
+            if choice.text is not None and choice.text.obstacle is None:
+                options["text"] = TextParts(module, find_input_fields(data), self.loss, choice.text)
             whole = kind(module, self.loss, *common, **options, hook_runner=runner)
             if self.features is None:
                 return whole

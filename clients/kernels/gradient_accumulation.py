@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedsim.clients.gpu import warn_if_bfloat16_is_emulated
 from fedsim.clients.kernels.stacked_parameters import make_gradients_writable
@@ -14,12 +15,11 @@ from fedsim.task import Loss
 Gradients = Sequence[Tensor | None]
 
 
-def compute_model_output(module: nn.Module, x: Tensor, precision: str) -> Tensor:
+def compute_model_output(module: Callable[[Any], Tensor], x: Any, precision: str) -> Tensor:
     """Run a module on the batch `x`. With the precision bfloat16, use autocast and convert the output to float32."""
     if precision == "float32":
-        output: Tensor = module(x)
-        return output
-    if x.is_cuda:
+        return module(x)
+    if x.device.type == "cuda":
         warn_if_bfloat16_is_emulated()
     with torch.autocast(x.device.type, dtype=torch.bfloat16):
         output = module(x)
@@ -44,10 +44,14 @@ def accumulate_gradients(
     """
     counts = torch.stack([part.sum() for part in torch.split(loss.compute_example_weights(y), size)])
     shares = counts / counts.sum().clamp(min=torch.finfo(counts.dtype).tiny)  # All targets may be masked.
-    total = torch.zeros((), device=x.device)
+    return add_up_gradients(map(differentiate, torch.split(x, size), torch.split(y, size), shares), x.device)
+
+
+def add_up_gradients(parts: Iterable[tuple[Tensor, Gradients]], device: torch.device) -> tuple[Tensor, Gradients]:
+    """Return the sums of the losses and of the gradients of one or more parts of a batch."""
+    total = torch.zeros((), device=device)
     sums: dict[int, Tensor] = {}
-    for part, targets, share in zip(torch.split(x, size), torch.split(y, size), shares, strict=True):
-        value, gradients = differentiate(part, targets, share)
+    for value, gradients in parts:
         total += value
         used = {k: gradient for k, gradient in enumerate(gradients) if gradient is not None}
         for k, gradient in zip(used, make_gradients_writable([*used.values()]), strict=True):

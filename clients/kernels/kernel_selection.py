@@ -20,6 +20,7 @@ from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.native.sums import NATIVE_SUMS
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.local_training import TUNED_KERNELS
+from fedsim.core.text_plan import TextPlan
 from fedsim.models import Model
 from fedsim.models.modules import torch_private
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
@@ -57,6 +58,7 @@ class KernelChoice:
     layers : the batch normalization and dropout of a model that trains in lanes on a GPU.
     native : the model's program, for the `native` kernel.
     is_small : whether the `native` kernel trains a small model, for which a call costs more than a client's steps.
+    text : what the `sequential` kernel may skip for a pretrained text model.
     """
 
     kernel: str
@@ -69,6 +71,7 @@ class KernelChoice:
     layers: LaneLayers | None = None
     native: NativePlan | None = None
     is_small: bool = False
+    text: TextPlan | None = None
 
     @property
     def prefers_groups(self) -> bool:

@@ -39,6 +39,7 @@ from fedsim.clients.kernels.step_hooks.lane import StepHookRunner
 from fedsim.clients.kernels.step_hooks.models import ModuleModel
 from fedsim.clients.kernels.step_hooks.runner import LaneHooks, open_step_hooks
 from fedsim.clients.kernels.step_hooks.step import Step
+from fedsim.clients.kernels.text.parts import TextParts
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
@@ -69,6 +70,7 @@ class SequentialKernel:
     uses_backward : compute gradients with `loss.backward()` instead of `torch.autograd.grad`. Reentrant checkpointing
         and hooks that edit `.grad` need this.
     hook_runner : runs `TrainingAdjustments.step_hooks`.
+    text : runs a text model's batches in parts. Hooks that change the loss or the gradient still get whole batches.
     """
 
     name = "sequential"
@@ -88,7 +90,9 @@ class SequentialKernel:
         running_stats_layers: tuple[nn.Module, ...] = (),
         uses_backward: bool = False,
         hook_runner: StepHookRunner | None = None,
+        text: TextParts | None = None,
     ) -> None:
+        self._text = text
         self._hook_runner = hook_runner
         self._module = module.to(device)
         self._weights = list_trainable_parameters(self._module)
@@ -371,6 +375,8 @@ class SequentialKernel:
         `share` is the batch's weight in gradient accumulation. The gradient is None for a parameter that a custom model
         does not use.
         """
+        if self._text is not None:
+            return self._text.compute_gradients(self._weights, self._work.precision, x, y, share)
         with evaluation_mode(self._running_stats_layers) if x.shape[0] == 1 else nullcontext():
             loss = self._loss.compute_batch_mean(compute_model_output(self._module, x, self._work.precision), y)
             loss = loss if share is None else loss * share

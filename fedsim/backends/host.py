@@ -119,7 +119,8 @@ class Host:
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if kernel in ("custom", "quadratic") else device
         settings = plan.model, data, plan.client_weights, device, plan.task, plan.seed, plan.evaluation_batch
-        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, rules=plan.work.rules))
+        text = self.trainer.kernel_choice.text
+        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, rules=plan.work.rules, text=text))
         self.hooks = HookList(plan.client_hooks, self.trainer.create_client_setup())
         self.nodes = {index: self.create_node(index) for index in nodes}
 

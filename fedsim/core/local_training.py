@@ -18,6 +18,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.flower_project import Value, find_learning_rate_option, read_flower_project
 from fedsim.core.objective import AnyObjective
 from fedsim.core.schedule import AnySchedule
+from fedsim.core.text_plan import TextPlan
 from fedsim.core.training_method import AnyTrainingMethod, BuiltInTraining, get_catalog
 
 Counts = npt.NDArray[np.int64]
@@ -147,6 +148,8 @@ class LocalTrainingConfig:
     """The `feature_layer` of each hook that has one."""
     tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether NaN and infinity make no client fail, because the run reports epsilon and a failure would reveal data."""
+    text_plan: TextPlan | None = field(default=None, repr=False, metadata={"internal": True})
+    """What a pretrained text model may skip, if that is known without trying the model."""
     group_lengths: GroupLengths | None = field(default=None, repr=False, metadata={"internal": True})
     """What named groups put in place of `local_steps` and `local_epochs`. Read it with `fedsim.core.group_lengths`."""
     # These four keywords of release 0.4 only restrict `rules`.

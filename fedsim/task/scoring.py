@@ -54,7 +54,7 @@ class Scorer:
     def fits(self, metric: TaskMetric, output: Tensor, y: Tensor) -> bool:
         """Return whether a metric can read these outputs. A user's metric is trusted to."""
         kinds = self.find_output_kinds(output, y)
-        return not _is_built_in(metric) or "any" in kinds or not kinds.isdisjoint(metric.supported_output_kinds)
+        return not is_built_in(metric) or "any" in kinds or not kinds.isdisjoint(metric.supported_output_kinds)
 
     def measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
         """Return each metric's statistics of one batch."""
@@ -74,13 +74,13 @@ class Scorer:
         """Return whole images for an overlap metric, and one row per pixel for other metrics of classification."""
         kinds = self.find_output_kinds(output, y)
         # A user's own loss and metric agree on how to read masks with a channel axis.
-        is_users_format = self.loss.is_custom and not _is_built_in(metric) and output.ndim == y.ndim
+        is_users_format = self.loss.is_custom and not is_built_in(metric) and output.ndim == y.ndim
         if "classes" in kinds and not is_users_format:
             scores, labels = flatten_class_scores(output, y, self.class_axis)
             if isinstance(metric, OverlapMetric):
                 return scores, labels
             return select_unmasked_tokens(scores.transpose(1, 2), labels)
-        if "yes or no" in kinds.intersection(metric.supported_output_kinds) and _is_built_in(metric):
+        if "yes or no" in kinds.intersection(metric.supported_output_kinds) and is_built_in(metric):
             logits, masks = flatten_channels(output, y, find_channel_axis(self.targets, self.class_axis))
             if isinstance(metric, OverlapMetric):
                 return logits, masks
@@ -91,12 +91,13 @@ class Scorer:
         """Keep only the known targets, unless the metric leaves out the others itself."""
         if not self.targets.has_masked_targets or output.shape != y.shape:
             return output, y
-        if _is_built_in(metric) and "yes or no" in metric.supported_output_kinds:
+        if is_built_in(metric) and "yes or no" in metric.supported_output_kinds:
             return output, y
         known = y != IGNORE_INDEX
         shape = (-1, *[1] * (y.ndim - 1))
         return output[known].view(shape), y[known].view(shape)
 
 
-def _is_built_in(metric: TaskMetric) -> bool:
+def is_built_in(metric: TaskMetric) -> bool:
+    """Return whether fedsim's own code measures a metric."""
     return type(metric).measure.__module__.startswith("fedsim.task.metrics.")

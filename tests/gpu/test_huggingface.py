@@ -3,6 +3,8 @@
 import numpy as np
 import pytest
 
+import fedsim
+from fedsim.clients.kernels.text.splitting import MAX_TOKENS
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import parameters, run
 from tests.models.pretrained import save_model, write_table
@@ -34,3 +36,17 @@ def test_a_gpu_run_equals_the_cpu_run(kind, tmp_path, monkeypatch):
     assert np.abs(parameters(cpu) - parameters(gpu)).max() < 1e-4
     assert gpu["final"]["test_loss"] == pytest.approx(cpu["final"]["test_loss"], rel=1e-4)
     assert "adapter/adapter_model.safetensors" in gpu["files"]
+
+
+def test_a_text_model_in_parts_resumes_to_equal_bits_on_a_gpu(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(MAX_TOKENS, "cuda", 30)
+    write_table("train.jsonl", 30, 0)
+    head, data = CASES["gpt2"]
+    model = {"name": "huggingface", "path": save_model("gpt2", "base"), "head": head, "lora": {"dropout": 0.2}}
+    scenario = {"name": "gpu", "data": data, "model": model, "engine": {"kind": "serial", "device": "cuda"}}
+    scenario |= {"client": {"local_steps": 1, "batch_size": 4, "lr": 0.1}, "checkpoint": {"every": 1}}
+    whole = fedsim.run(scenario, rounds=2, out="whole").summary
+    resumed = fedsim.resume(fedsim.run(scenario, rounds=1, out="part").folder, rounds=2).summary
+    assert "in parts" in whole["engine"]["training"]
+    assert resumed["params_sha256"] == whole["params_sha256"]

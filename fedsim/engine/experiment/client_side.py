@@ -22,6 +22,7 @@ from fedsim.core.flower_project import read_flower_project
 from fedsim.core.group_lengths import count_by_group
 from fedsim.core.needs import has_server
 from fedsim.core.personalization import override_epochs_or_steps
+from fedsim.core.text_plan import TextPlan
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.simulator import count_local_steps
@@ -47,6 +48,8 @@ def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *
     privacy = scenario.effective_privacy
     has_epsilon = privacy is not None and privacy.delta is not None
     work = replace(work, caches_features=not has_step_hooks, tolerates_nonfinite=has_epsilon)
+    if any(overrides(hook, *STEP_METHODS) for hook in hooks):
+        work = replace(work, text_plan=TextPlan(obstacle="a method acts on each local step"))
     if device != "cpu":
         # The main process builds its trainer on the CPU, which must choose as the hosts do.
         refuse_if_required(work, f"it runs on a CPU, and engine.device is {device}")

@@ -530,7 +530,9 @@ class Experiment:
             # This explains a faulty model or loss better than building the trainer would.
             with self.task_choice.explaining_guess():
                 evaluator.check_model_and_loss()
-            evaluator.use_training_kernel_speedups(self.trainer.kernel_choice.kernel)
+            evaluator.use_training_kernel_speedups(
+                self.trainer.kernel_choice.kernel, text=self.trainer.kernel_choice.text
+            )
         return evaluator
 
     @cached_property
@@ -644,7 +646,7 @@ class Experiment:
         server = self.scenario.buffered_server
         if faults is not None and server is not None and server.arrivals is None:
             faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
-        work = self._choose_client_work()
+        work = replace(self._choose_client_work(), text_plan=self.trainer.kernel_choice.text)
         return HostSettings(
             model=self.scenario.model,
             # A host may have the library although this process lacks it.

@@ -42,7 +42,7 @@ def add_input_output_hooks(module: nn.Module, fields: InputFields | None, logits
     original = torch_private.unwrap_compiled(module)
     if fields is not None:
         module.register_forward_pre_hook(
-            _UnpackDictInputsHook(fields, _find_forward_keyword_names(original, fields)), with_kwargs=True
+            _UnpackDictInputsHook(fields, find_forward_keyword_names(original, fields)), with_kwargs=True
         )
     if type(original) is nn.Sequential or not type(original).__module__.startswith("torch."):
         module.register_forward_hook(logits or LogitsHook(), with_kwargs=True)
@@ -106,7 +106,7 @@ class _UnpackDictInputsHook:
         return (), {name: tensors[name] for name in self.keywords} | kwargs
 
 
-def _find_forward_keyword_names(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
+def find_forward_keyword_names(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
     """Return the names of the inputs that a module's `forward` takes as keywords, or None if it takes one dict."""
     parameters = signature(module.forward).parameters.values()
     named = [

@@ -132,6 +132,13 @@ def compute_gradients(loss: Tensor, weights: Sequence[Tensor]) -> Sequence[Tenso
     )
 
 
+def apply_onednn_linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Return `linear(x, weight, bias)` for float32 on a CPU, without autograd."""
+    # The public way to oneDNN, `to_mkldnn`, copies the inputs and outputs, which takes a quarter longer.
+    output: Tensor = torch.ops.mkldnn._linear_pointwise(x.contiguous(), weight, bias, "none", [], "")
+    return output
+
+
 def is_inside_forward_ad() -> bool:
     """Return whether tensors may carry tangents, which the C library would drop."""
     return forward_ad._current_level >= 0

@@ -1,0 +1,1 @@
+"""Run a pretrained text model without most padding and without unused logits."""
