@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import pandas as pd
 from fedsim.analysis.frames import open_runs
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, PREFIX, ClientScores
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import is_measured
 from fedsim.run_folder.formats.population import read_population
 from fedsim.run_folder.reader import RunRecord
@@ -104,7 +105,7 @@ def _build_frame(folder: Path, record: RunRecord) -> pd.DataFrame:
     return frame
 
 
-def _read_evaluation(vectors: Columns, count: int, summary: Mapping[str, Any]) -> Columns:
+def _read_evaluation(vectors: Columns, count: int, summary: Summary) -> Columns:
     columns = {name: vectors[name] for name in VECTORS if name in vectors and vectors[name].shape == (count,)}
     # A rule that does not reveal its weights records zeros.
     if (shares := columns.pop("effective_weight", None)) is not None and shares.sum() > 0:

@@ -184,7 +184,7 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
     """Return the metrics of a study's results, in the form of `load`."""
     from fedsim.store.run_folders import describe_run
 
-    rows = [describe_run(run.folder, dict(run.summary)) for run in runs if run.curves is None]
+    rows = [describe_run(run.folder, run.summary) for run in runs if run.curves is None]
     values = _read_values(None, rows, metrics)
     for run in runs:
         values += _list_values(run.summary.get("run"), run.curves or {}, metrics)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from matplotlib.figure import Figure
 
@@ -19,6 +18,7 @@ from fedsim.metrics.catalog import read_catalog
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.registry import MAIN_METRICS, format_unit
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.store.run_folders import describe_run
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
+def plot_run(summary: Summary, rounds: pd.DataFrame) -> Figure:
     """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
-    runs = RunSet(None, [describe_run(Path(summary.get("folder", "")), dict(summary))])
+    runs = RunSet(None, [describe_run(Path(summary.get("folder", "")), summary)])
     for metric, rows in rounds.groupby("metric"):
         runs.add_curves({(summary["run"], str(metric)): (rows["round"].to_numpy(), rows["value"].to_numpy())})
     results = Results(runs, {"": runs.runs}, any_data=True)
@@ -38,7 +38,7 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     return draw_screen_figure(str(summary.get("name", "")), name_methods(panels, results.methods))
 
 
-def render_run_html(run: str, folder: str, summary: Mapping[str, Any]) -> str:
+def render_run_html(run: str, folder: str, summary: Summary) -> str:
     """Return an HTML table with a run's id, strategy, seed, status and final metrics."""
     facts = {"run": run, **{name: summary.get(name) for name in ("strategy", "seed", "clients", "rounds", "status")}}
     facts |= {"reason": summary.get("reason"), "folder": folder}

@@ -27,6 +27,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.sampling_summary import summarize_estimates
+from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.rounds import read_columns, read_round_events
@@ -170,7 +171,7 @@ class Reporter:
             values |= outcome.reports[SAMPLING_VARIANCE].to_metrics()
         return {**values, **outcome.diagnostics.values}
 
-    def _summarize_variance(self) -> dict[str, Any]:
+    def _summarize_variance(self) -> Summary:
         if self._variance is None:
             return {}
         if isinstance(self._variance, str):
@@ -191,9 +192,8 @@ class Reporter:
         # A float64 model may exceed the float32 in which it is hashed.
         with np.errstate(over="ignore"):
             params_hash = hash_params(params) if error is None else None
-        declarations = record_declarations(self._catalog, self._final)
-        summary = {
-            **self._description,
+        summary: Summary = {
+            **as_summary(self._description),
             "status": status,
             "reason": reason,
             "clients": self.deployment.population.num_clients,
@@ -201,12 +201,13 @@ class Reporter:
             "schedule_hash": self.deployment.schedule_hash,
             "params_sha256": params_hash,
             "final": self._final,
-            **({"declared_metrics": declarations} if declarations else {}),
             **self._summarize_variance(),
             "timing": summarize_timing({"round_s": self._seconds}, 0.0),
             "peak_rss_bytes": peak_rss_bytes(),
             "engine": {"kind": "deployment"},
         }
+        if declarations := record_declarations(self._catalog, self._final):
+            summary["declared_metrics"] = declarations
         with self._recorder, self._csv:
             written = self.deployment.folder.write_summary(summary, checksums=False)
             self._recorder.emit(RunEnded(run=self._run, status=status, summary=written))

@@ -29,6 +29,7 @@ from fedsim.metrics.metric import (
 )
 from fedsim.metrics.registration import BUILT_IN, SHARED, add_to_shared
 from fedsim.metrics.sampling_summary import get_section
+from fedsim.metrics.summary_types import Summary
 from fedsim.plugins import registrations
 from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.metrics import configured_metrics, find_builtin_metric
@@ -166,7 +167,7 @@ class MetricCatalog:
 class _StoredCatalog(MetricCatalog):
     """Defines metrics as stored runs declared them. Summaries that were sent to a service can have any form."""
 
-    summaries: Sequence[object] = ()
+    summaries: Sequence[Summary] = ()
 
     def define(self, name: str) -> Metric:
         if self.is_built_in(name) and not self._is_replaced(name):
@@ -174,8 +175,8 @@ class _StoredCatalog(MetricCatalog):
         base = name.partition(".")[0]
         metric = super().define(name)
         for summary in self.summaries:
-            better = _get(summary, "better", base)
-            declared = _get(summary, "declared_metrics", base)
+            better = _get(summary.get("better"), base)
+            declared = _get(summary.get("declared_metrics"), base)
             if summary and better is None and declared is None:
                 continue
             # A running run has declared nothing yet, and one from before release 0.10 only a part.
@@ -192,14 +193,14 @@ class _StoredCatalog(MetricCatalog):
     def _is_replaced(self, name: str) -> bool:
         if not self.summaries or name in FIRST_METRICS:
             return False
-        return all(_get(summary, "declared_metrics", name) for summary in self.summaries)
+        return all(_get(summary.get("declared_metrics"), name) for summary in self.summaries)
 
     def _define_built_in(self, name: str) -> Metric:
         summaries = self.summaries
         # A run that has ended says whether the metric of this name is fedsim's.
         if name == SAMPLING_VARIANCE and summaries and all(summaries) and not any(map(get_section, summaries)):
             return replace(_define_placeholder(name), shown_in=RESULT)
-        if _is_group_metric(name) and any(_get(summary, "final", name) is not None for summary in summaries):
+        if _is_group_metric(name) and any(_get(summary.get("final"), name) is not None for summary in summaries):
             return _define_placeholder(name)
         return super().define(name)
 
@@ -214,9 +215,9 @@ def build_catalog(task: LearningTask | None, plugin_files: Collection[str]) -> M
     return MetricCatalog(plugin_metrics, {metric.name: metric for metric in task_metrics or ()})
 
 
-def read_catalog(summaries: Iterable[object]) -> MetricCatalog:
+def read_catalog(summaries: Iterable[Summary]) -> MetricCatalog:
     """Return the catalog whose `define` follows these runs' summaries. The first run that declares a metric decides."""
-    return _StoredCatalog(summaries=tuple(summaries))
+    return _StoredCatalog(summaries=[summary if isinstance(summary, Mapping) else {} for summary in summaries])
 
 
 def get_process_catalog() -> MetricCatalog:
@@ -271,9 +272,5 @@ def _apply_declaration(metric: Metric, declared: Mapping[str, Any]) -> Metric:
     )
 
 
-def _get(section: object, *keys: str) -> Any:
-    for key in keys:
-        if not isinstance(section, Mapping):
-            return None
-        section = section.get(key)
-    return section
+def _get(section: object, key: str) -> Any:
+    return section.get(key) if isinstance(section, Mapping) else None

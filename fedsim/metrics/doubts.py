@@ -15,7 +15,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.measured.time import VIRTUAL_S
 
 NOTICE_KINDS = {OBJECTIVE_TV: "unreliable-bias", SAMPLING_VARIANCE: "unreliable-variance", VIRTUAL_S: "unreliable-time"}
-WARM_START = "warm_start"
+WARM_START: Final = "warm_start"
 """The summary's section, and the kind of notice, for the doubt that the initial weights have seen the test set."""
 PROBE_MARKS: Final = "probe_marks"
 OWN_RULE = "this"

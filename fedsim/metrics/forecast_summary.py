@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
-FORECAST = "forecast"
+FORECAST: Final = "forecast"
 
 
 def describe_naive_forecast(section: Any) -> str | None:

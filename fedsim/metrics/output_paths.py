@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.run_files import METADATA_FILE
 from fedsim.metrics.passwords import hide_address_password
+from fedsim.metrics.summary_types import Summary
 
 
 class OriginalRunPaths(NamedTuple):
@@ -74,7 +74,7 @@ def resolve_run_database_address(run_folder: Path, given: str | None, home: Path
     return hide_address_password(given) if file is None else str(resolve_output_path(str(file), run_folder))
 
 
-def locate_database_from_summary(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
+def locate_database_from_summary(run_folder: Path, summary: Summary) -> str | None:
     """Return the current address of the results database named in a run's summary, or None if it no longer exists."""
     from fedsim.metrics.database_address import get_sqlite_file, parse_store_address
 

@@ -23,6 +23,7 @@ from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Ids, Vector
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.summary_types import Summary
 
 _SCHEDULES = create_lazy_catalog("fedsim.optimizers.schedules", "kind")
 
@@ -66,7 +67,7 @@ def compute_squared_rates(server: Mapping[str, Any], rounds: Ids) -> Vector:
         return np.full(len(rounds), np.nan)
 
 
-def get_section(summary: Any) -> Mapping[str, Any]:
+def get_section(summary: Summary) -> Mapping[str, Any]:
     """Return the section, or an empty mapping."""
     section = summary.get(SAMPLING_VARIANCE) if isinstance(summary, Mapping) else None
     return section if isinstance(section, Mapping) else {}

@@ -6,23 +6,21 @@ Summaries that were sent to a service can have any form.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from fedsim.metrics.catalog import read_catalog
+from fedsim.metrics.summary_types import Summary
 
 NOT_MEASURED = "not measured"
 
 
-def is_global_model_untrained(summary: Any) -> bool:
+def is_global_model_untrained(summary: Summary) -> bool:
     """Return whether the global model keeps the initial values of parameters that are private to the clients."""
-    if not isinstance(summary, Mapping):
-        return False
     # Releases up to 0.4 say so only in the description of per-client evaluation.
-    sections = (summary, summary.get("judged"))
+    sections = (summary, summary.get("judged")) if isinstance(summary, Mapping) else ()
     return any(isinstance(section, Mapping) and section.get("global_model") == "incomplete" for section in sections)
 
 
-def is_measured(metric: str, summary: Any) -> bool:
+def is_measured(metric: str, summary: Summary) -> bool:
     """Return False for a score of an untrained global model, and for an epsilon that the run withheld.
 
     >>> [is_measured(name, {"global_model": "incomplete"}) for name in ("test_f1", "train_loss")]

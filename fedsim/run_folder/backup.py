@@ -6,7 +6,6 @@ import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from fedsim.core.run_files import (
     BACKED_UP_FILES,
@@ -15,6 +14,7 @@ from fedsim.core.run_files import (
     EVENT_LOG,
     SUMMARY_FILE,
 )
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums, has_rounds_csv_changed
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
@@ -30,7 +30,7 @@ class RunResultsBackup:
     The backup stays in a subfolder until the resumed run ends. If that run is killed, the next resume finds it there.
     """
 
-    summary: Mapping[str, Any]
+    summary: Summary
     backup_folder: Path
 
     @classmethod
@@ -44,7 +44,7 @@ class RunResultsBackup:
         if not (kept / SUMMARY_FILE).is_file() or (kept / SUMMARY_FILE).read_bytes() != summary_bytes:
             remove_results_backup(folder)
             # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
-            if "folder" not in summary and has_rounds_csv_changed(folder, summary):
+            if summary.get("folder") is None and has_rounds_csv_changed(folder, summary):
                 return None
             with create_folder_atomically(kept) as staging:
                 for name in (*BACKED_UP_FILES, SUMMARY_FILE):
@@ -72,7 +72,7 @@ class RunResultsBackup:
             self.summary.get("status") in FINISHED_STATUSES,
         )
 
-    def restore(self, folder: Path) -> dict[str, Any]:
+    def restore(self, folder: Path) -> Summary:
         """Put a run's earlier results back into its folder after a resumed attempt got less far. Return their summary.
 
         Checkpoints that the resumed attempt wrote are kept, and their checksums are added to the summary.
@@ -86,7 +86,7 @@ class RunResultsBackup:
         if not isinstance(checksums, Mapping) or is_summary_modified(
             folder / SUMMARY_FILE
         ):  # A new checksum would hide the alteration.
-            return dict(self.summary)
+            return self.summary.copy()
         checkpoint_prefix = f"{CHECKPOINT_FOLDER}/"
         files = {name: digest for name, digest in checksums.items() if not name.startswith(checkpoint_prefix)}
         files |= {

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from fedsim.core import ScenarioError
 from fedsim.core.run_files import (
@@ -19,12 +19,13 @@ from fedsim.core.run_files import (
 )
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.spool import parse_spool_file_header
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary
 from fedsim.run_folder.state import has_lock_file, read_ending
 from fedsim.system.files import hash_file
 
-CHECKSUMS_KEY = "files"
+CHECKSUMS_KEY: Final = "files"
 """The key in summary.json that holds the sha256 of the folder's files."""
 
 
@@ -36,7 +37,7 @@ def compute_file_checksums(folder: Path) -> dict[str, str]:
     return {name: hash_file(path) for name, path in paths.items() if path.is_file()}
 
 
-def has_rounds_csv_changed(folder: Path, summary: Mapping[str, Any]) -> bool:
+def has_rounds_csv_changed(folder: Path, summary: Summary) -> bool:
     """Return whether rounds.csv has changed since the summary was written."""
     recorded = _get_checksum(summary, ROUNDS_FILE)
     rows = folder / ROUNDS_FILE
@@ -71,7 +72,7 @@ def are_checksums_current(folder: Path) -> bool:
     return CHECKSUMS_KEY in read_ending(folder)
 
 
-def is_log_intact(folder: Path, summary: Mapping[str, Any]) -> bool | None:
+def is_log_intact(folder: Path, summary: Summary) -> bool | None:
     """Return whether the event log is as the run left it, or None if the summary does not say."""
     if (recorded := _get_checksum(summary, EVENT_LOG)) is None:
         return None
@@ -79,7 +80,7 @@ def is_log_intact(folder: Path, summary: Mapping[str, Any]) -> bool | None:
     return path.is_file() and hash_file(path) == recorded
 
 
-def was_log_altered(folder: str, summary: Mapping[str, Any]) -> bool:
+def was_log_altered(folder: str, summary: Summary) -> bool:
     """A quicker test than `is_log_intact`, which trusts a log that is no newer than the summary."""
     with suppress(OSError):
         if os.stat(f"{folder}/{EVENT_LOG}").st_mtime <= os.stat(f"{folder}/{SUMMARY_FILE}").st_mtime:
@@ -87,7 +88,7 @@ def was_log_altered(folder: str, summary: Mapping[str, Any]) -> bool:
     return is_log_intact(Path(folder), summary) is False
 
 
-def _get_checksum(summary: Mapping[str, Any], name: str) -> object:
+def _get_checksum(summary: Summary, name: str) -> object:
     checksums = summary.get(CHECKSUMS_KEY)
     return checksums.get(name) if isinstance(checksums, Mapping) else None
 

@@ -7,7 +7,7 @@ import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from fedsim.core.run_files import (
     BACKUP_FOLDER,
@@ -20,6 +20,7 @@ from fedsim.core.run_files import (
     SPOOL_FILE,
     SUMMARY_FILE,
 )
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
@@ -58,7 +59,7 @@ def relabel_copy(folder: Path, old_run: str, run: str, store: str) -> None:
         (folder / name).unlink(missing_ok=True)
 
 
-def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario, store: str) -> dict[str, Any]:
+def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario, store: str) -> Summary:
     """Copy a run under the id `run` and an equivalent `scenario`, and return the copy's summary."""
     scenario = hide_store_password(scenario)
     summary = read_summary(original)
@@ -104,7 +105,7 @@ def replace_id(path: Path, old_run: str, **changes: Any) -> None:
             atomic_write(path, json.dumps(content | changes, indent=1).encode())
 
 
-def _update_summary(folder: Path, /, **changes: Any) -> None:
+def _update_summary(folder: Path, /, **changes: Unpack[Summary]) -> None:
     summary = read_summary(folder)
     # A new checksum would hide an alteration.
     if summary and not is_summary_modified(folder / SUMMARY_FILE):

@@ -6,7 +6,7 @@ import json
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -18,6 +18,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, SCENARIO_FILE, SPOOL_FILE
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import HEADER_START
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import is_log_intact
 from fedsim.run_folder.formats.event_log import decode_line, locate_file
 from fedsim.run_folder.formats.rounds import read_cells, read_round_events
@@ -176,12 +177,12 @@ def read_folder(
         _fill_gaps(record, older, gaps, folder)
     name = described.name or record.started.name
     record.started = replace(record.started, name=name, scenario=described.scenario, folder=described.folder)
-    if "status" in summary:
+    if summary.get("status") is not None:
         record.ended = RunEnded(run=run, status=summary["status"], summary=summary, wall_time=record.updated)
     return record
 
 
-def _read_log(folder: Path, summary: Mapping[str, Any], record: RunRecord) -> set[int]:
+def _read_log(folder: Path, summary: Summary, record: RunRecord) -> set[int]:
     """Fill a record from the event log, note any damage, and return the rounds that may be incomplete."""
     is_intact = is_log_intact(folder, summary)
     # The table is read first, so that it is at most one row ahead of the log of a run that is training.
@@ -239,7 +240,7 @@ def _replay(path: Path, record: RunRecord) -> list[int]:
     return damaged
 
 
-def describe_start(folder: Path, run: str, summary: Mapping[str, Any]) -> RunStarted:
+def describe_start(folder: Path, run: str, summary: Summary) -> RunStarted:
     """Describe a run from its settings and its summary, without reading its rounds."""
     settings = read_settings(folder)
     text, written = read_scenario_text(folder)

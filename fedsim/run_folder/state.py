@@ -27,6 +27,7 @@ from fedsim.core.run_files import (
     SUMMARY_FILE,
 )
 from fedsim.metrics.event_json import event_from_json
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.system.files import TEMPORARY_SUFFIX
 
@@ -48,10 +49,10 @@ def read_run_id(folder: Path) -> str | None:
     return None
 
 
-def read_ending(folder: str | Path) -> dict[str, Any]:
+def read_ending(folder: str | Path) -> Summary:
     """Return the summary if the run has ended, and otherwise {}. Raise ScenarioError if it is damaged."""
     summary = read_summary(folder)
-    if "folder" not in summary and has_lock_file(folder):
+    if summary.get("folder") is None and has_lock_file(folder):
         # Release 0.1 wrote neither this key nor a backup.
         return {}
     backup = f"{folder}/{BACKUP_FOLDER}"

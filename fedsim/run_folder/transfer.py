@@ -29,6 +29,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.metrics.output_paths import OriginalRunPaths
 from fedsim.metrics.passwords import hide_passwords
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import write_summary
@@ -129,7 +130,7 @@ def save_sent_traceback(folder: Path, received: SentFiles) -> None:
         atomic_write(folder / ERROR_LOG, traceback)
 
 
-def stage_summary(folder: Path, summary: Mapping[str, Any]) -> dict[str, Any]:
+def stage_summary(folder: Path, summary: Summary) -> Summary:
     """Write the summary under a temporary name, with the checksums of the driver's files, and return it."""
     return write_summary(folder / _STAGED_SUMMARY, {**summary, CHECKSUMS_KEY: compute_file_checksums(folder)})
 

@@ -24,6 +24,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.core.state_serialization import save_arrays
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.backup import RunResultsBackup
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.event_log import reveal_log
@@ -106,10 +107,11 @@ class RunFolder:
         """Open the tables of the rounds, to append to them."""
         return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns, catalog)
 
-    def write_summary(self, summary: Mapping[str, Any], *, checksums: bool = True) -> dict[str, Any]:
+    def write_summary(self, summary: Summary, *, checksums: bool = True) -> Summary:
         """Mark the run as ended, and return the summary as written, with the `checksums` of all other files."""
-        files = {CHECKSUMS_KEY: compute_file_checksums(self.path)} if checksums else {}
-        return write_summary(self.get_path(SUMMARY_FILE), {**summary, **files})
+        if checksums:
+            summary = {**summary, CHECKSUMS_KEY: compute_file_checksums(self.path)}
+        return write_summary(self.get_path(SUMMARY_FILE), summary)
 
     def remove_summary(self) -> None:
         """Mark the run as unfinished, without a backup."""

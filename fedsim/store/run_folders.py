@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
@@ -20,6 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Event, Notice, RunStarted
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import was_log_altered
 from fedsim.run_folder.formats.summary import CHECKSUM_KEY, read_summary
 from fedsim.run_folder.reader import (
@@ -47,7 +47,7 @@ class FolderRow(RunRow):
     """A run as its folder describes it. A database has to prove that it is up to date before it is read instead."""
 
 
-def describe_run(folder: str | Path, summary: dict[str, Any], text: str = "", started: float = 0.0) -> FolderRow:
+def describe_run(folder: str | Path, summary: Summary, text: str = "", started: float = 0.0) -> FolderRow:
     """Describe a run as a database would, from its summary and its scenario's text."""
     seed = str(summary.get("seed"))
     return FolderRow(
@@ -65,9 +65,9 @@ def describe_run(folder: str | Path, summary: dict[str, Any], text: str = "", st
         folder=str(folder),
         scenario=text,
         scenario_hash=summary.get("scenario_hash", ""),
-        schedule_hash=summary.get("schedule_hash", ""),
+        schedule_hash=summary.get("schedule_hash") or "",
         versions=summary.get("versions", {}),
-        summary=summary,
+        summary=dict(summary),
     )
 
 
@@ -81,7 +81,7 @@ def read_row(folder: str) -> FolderRow:
     return replace(row, run=run, name=start.name, strategy=start.strategy, seed=start.seed)
 
 
-def is_up_to_date(folder: str, summary: Mapping[str, Any], indexed: str) -> bool:
+def is_up_to_date(folder: str, summary: Summary, indexed: str) -> bool:
     """Return whether a database that has `indexed` in its summary holds all of a run, whose folder shows no damage."""
     seal = summary.get(CHECKSUM_KEY)
     has_ended_there = isinstance(seal, str) and seal in indexed

@@ -649,7 +649,7 @@ def _assert_same_client_availability(entries: Sequence[ComparedRun]) -> None:
     hashes: dict[tuple[int, int], str] = {}
     for entry in entries:
         summary = entry.outcome.summary
-        if summary.get("schedule_hash"):
+        if schedule := summary.get("schedule_hash"):
             key = (entry.seed, int(summary["rounds"]))
-            first = hashes.setdefault(key, summary["schedule_hash"])
-            assert first == summary["schedule_hash"], f"seed {entry.seed}: {entry.label} saw different availability"
+            first = hashes.setdefault(key, schedule)
+            assert first == schedule, f"seed {entry.seed}: {entry.label} saw different availability"

@@ -102,7 +102,7 @@ def _run_stage(runner: StudyRunner, plan: Sequence[PlannedRun], stage: str) -> l
             runner.report(f"{stage}: {len(done)} of {len(plan)}")
 
     results = runner.run(plan, start, report_each_tenth)
-    empty = [str(result.summary["empty"]) for result in results if "empty" in result.summary]
+    empty = [str(result.summary["empty"]) for result in results if result.summary.get("empty") is not None]
     for reason in dict.fromkeys(empty):
         runner.report(f"{stage}: {empty.count(reason)} of {count_noun(len(plan), 'run')} trained nothing: {reason}")
     return results

@@ -28,6 +28,7 @@ from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.run.node_count import choose_node_count
+from fedsim.metrics.summary_types import Summary
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
@@ -186,7 +187,7 @@ JobsByIndex = dict[int, ExecutableRun]
 ResultCallback = Callable[[int, RunResult], None]
 
 
-def read_summary_or_empty(folder: Path) -> dict[str, Any]:
+def read_summary_or_empty(folder: Path) -> Summary:
     """Return the content of a run folder's summary.json, or an empty dict if the file is missing or unreadable."""
     try:
         return read_summary(folder)
@@ -315,7 +316,7 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     return None
 
 
-def _warn_of_misread_logits(stored: StoredRun, planned: PlannedRun, summary: Mapping[str, Any]) -> None:
+def _warn_of_misread_logits(stored: StoredRun, planned: PlannedRun, summary: Summary) -> None:
     # Loading the data and the model is slow, so it is done only for runs that are known to predict tokens.
     if stored.metadata.behaviors.finds_class_axis_of_sequences or "test_perplexity" not in summary.get("final", {}):
         return

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -35,6 +35,7 @@ from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import are_checksums_current, find_damaged_files
 from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client_models, have_same_client_models
@@ -182,7 +183,7 @@ def _rerun_rounds_and_compare(
 
 
 def _find_saved_run_states(
-    folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], checkpoint_errors: list[str]
+    folder: Path, scenario: Scenario, run: str, hash: str, summary: Summary, checkpoint_errors: list[str]
 ) -> list[SavedRunState]:
     """Return the states from which a run can be repeated or compared: its start, its checkpoints and its end.
 
@@ -237,7 +238,7 @@ def _build_verification_scenario(scenario: Scenario, rounds: int, temporary: Pat
 def _compare_original_and_repeat(
     first: SavedRunState,
     last: SavedRunState,
-    summary: Mapping[str, Any],
+    summary: Summary,
     folder: Path,
     out: Path,
     corrected: Collection[str],

@@ -17,6 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.metrics.sampling_summary import get_section
+from fedsim.metrics.summary_types import Summary
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
 RECORDS_FILE = "runs.jsonl"
@@ -53,7 +54,7 @@ class RunRecord:
     status: str
     exit_code: int
     totals: Mapping[str, float]
-    summary: Mapping[str, Any]
+    summary: Summary
     curves: Mapping[str, tuple[Sequence[int], Sequence[float]]]
 
     @property

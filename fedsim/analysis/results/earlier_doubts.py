@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
 
 from fedsim.metrics.doubts import (
     IGNORED_DESIGN,
@@ -28,6 +27,7 @@ from fedsim.metrics.setting_doubts import (
     has_unequal_work,
     list_kinds,
 )
+from fedsim.metrics.summary_types import Summary
 
 _CHANGES_COHORT = re.compile(r"(.+\.)?participation\.(.+\.)?(select|modulate)\..+|devices\.deadline_s|privacy\.budget")
 _INDEPENDENT = {"full", "bernoulli", "markov", "cyclic", "groups", "all_of"}
@@ -37,7 +37,7 @@ _MAY_EXCLUDE_PROBE = ("uplink.codec", "privacy.kind", "attack.presence", "device
 _ONE = ("1", "1.0")
 
 
-def infer_doubts(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
+def infer_doubts(summary: Summary, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
     """Return the doubts by subject. Those in the summary take precedence."""
     doubts = {}
     section = get_section(summary)
@@ -46,7 +46,12 @@ def infer_doubts(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[st
     match summary:
         case {"strategy": "gossip", "objective_tv": {"assumes": _}} if doubt := doubt_gossip_shares(dict(signature)):
             doubts[OBJECTIVE_TV] = doubt
-    if isinstance(summary, Mapping) and summary.get("rounds") and VIRTUAL_S not in summary and _times_trace(signature):
+    if (
+        isinstance(summary, Mapping)
+        and summary.get("rounds")
+        and summary.get(VIRTUAL_S) is None
+        and _times_trace(signature)
+    ):
         doubts[VIRTUAL_S] = IGNORED_WAITING
     return doubts | _infer_before_release_0_8(summary, signature)
 
@@ -58,7 +63,7 @@ def _times_trace(signature: frozenset[tuple[str, str]]) -> bool:
     return has_devices and "trace" in list_kinds(settings) and settings.get("server.kind") != "buffered"
 
 
-def find_probe_doubt(summary: Any, signature: frozenset[tuple[str, str]], tag: str) -> str | None:
+def find_probe_doubt(summary: Summary, signature: frozenset[tuple[str, str]], tag: str) -> str | None:
     """Return the doubt about a probed rule. The settings decide for a run that has written no marks, or none yet."""
     match summary:
         case {"probe_marks": {**marks}}:
@@ -87,7 +92,7 @@ def _doubt_sample(signature: frozenset[tuple[str, str]]) -> str | None:
     return suggest_probe(doubt, int(rounds[:10])) if can_probe and rounds.isdecimal() else doubt
 
 
-def _infer_before_release_0_8(summary: Any, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
+def _infer_before_release_0_8(summary: Summary, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
     match summary:
         case {"objective_tv": _} | {"strategy": "gossip"}:
             return {}

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import nan
-from typing import Any
 
 import numpy as np
 
@@ -34,10 +33,11 @@ from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.store.queries import Series
 
-Summaries = Mapping[str, Iterable[Mapping[str, Any]]]
+Summaries = Mapping[str, Iterable[Summary]]
 """The summaries of the runs of each label, one per seed."""
 
 

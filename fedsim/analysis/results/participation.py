@@ -171,7 +171,7 @@ def _hash_participants(run: RunResult, last: int) -> str:
     digest = sha256()
     rows = [
         (round, vectors[PARTICIPANTS_VECTOR].tobytes())
-        for record in read_records([describe_run(run.folder, dict(run.summary))])
+        for record in read_records([describe_run(run.folder, run.summary)])
         for round, vectors in sorted(record.vectors.items())
         if round <= last and PARTICIPANTS_VECTOR in vectors
     ]

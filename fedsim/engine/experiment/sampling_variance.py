@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -16,6 +15,7 @@ from fedsim.metrics.doubts import IGNORED_DESIGN, UNPLANNED_FAILURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.metrics.setting_doubts import doubt_variance
+from fedsim.metrics.summary_types import Summary
 from fedsim.participation.sampling_design import has_independent_rounds
 from fedsim.plugins.extension_point import is_users
 from fedsim.run_folder.formats.rounds import read_columns
@@ -29,7 +29,7 @@ MAX_SMALL_COHORTS = 0.1
 
 def summarize_sampling_variance(
     experiment: Experiment, plan: EstimateSamplingVariance | str | None, folder: Path
-) -> dict[str, Any]:
+) -> Summary:
     """Return the metric's entry in a run's summary."""
     if plan is None:
         return {}

@@ -10,9 +10,10 @@ import numpy as np
 from fedsim.compat.signatures import list_users_members
 from fedsim.core.contracts import Vector
 from fedsim.engine.gossip.loop import GossipLoop
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import GossipRecord, RoundFeature, RunState
 from fedsim.graphs.graph import has_one_way_edge
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
+from fedsim.metrics.summary_types import Summary
 from fedsim.plugins.extension_point import is_users
 from fedsim.strategies.peers.shares import compute_shares, explain_missing_shares, follow_work
 
@@ -36,7 +37,7 @@ class ReportBias(RoundFeature):
         if self.why_missing is None:
             state.progress = replace(state.progress, work=np.zeros((len(self.targets), len(self.targets))))
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: GossipRecord) -> None:
         work = self.loop.progress.work
         outcome = record.outcome
         if work is None:
@@ -64,7 +65,7 @@ class ReportBias(RoundFeature):
             remedy = "absences also cause bias, so compare it with a run that uses each edge both ways"
             self.loop.warn_of_whole_run("directed_edges", f"strategy.topology: warning: {fact}; {remedy}")
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         if self.why_missing is not None:
             return {OBJECTIVE_TV: {"missing": self.why_missing}}
         return {}

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedsim.engine.gossip.loop import GossipLoop
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import GossipRecord, RoundFeature
 from fedsim.metrics.limits import BARE_GOSSIP, ISOLATION
 from fedsim.participation.departures import Departures
 from fedsim.strategies.peers.isolation import describe_bare_ring, describe_isolation
@@ -34,7 +34,7 @@ class MixingWarnings(RoundFeature):
         if round == 1 and (text := describe_favoring_graph(strategy.rule, strategy.environment_info, weights)):
             self.loop.warn("favoring_graph", f"strategy.topology: warning: {text}")
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: GossipRecord) -> None:
         text = describe_bare_ring(self.loop.strategy.rule)
         if text and len(record.outcome.cohort) < len(self.loop.experiment.population.training_clients):
             self.loop.keep_limit(BARE_GOSSIP, text)

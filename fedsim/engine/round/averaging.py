@@ -7,7 +7,7 @@ from typing import Any
 
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.clients.training import Trainer
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import RoundFeature, RunState, ServerRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.server.model_average import move_average
 
@@ -23,7 +23,7 @@ class AverageModels(RoundFeature):
     def start(self, state: RunState[Any]) -> None:
         state.average = state.progress.server.params.copy()
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         average = self._loop.state.average
         model = self._loop.progress.server.params
         move_average(average, model, record.number, self._window, self._integers)

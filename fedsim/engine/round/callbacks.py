@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.errors import FedsimError, ScenarioError
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.plugins.errors import wrap_user_error
 
 Callback = Callable[..., Any]
@@ -48,7 +48,7 @@ class Callbacks(RoundFeature):
     def restore(self, state: RunState[Any]) -> None:
         self.pending_metrics.clear()
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         if record.number > self.last_reported_round:  # A rollback repeats rounds.
             self.pending_metrics[record.number] = {name: float(value) for name, value in record.values.items()}
         if record.is_evaluated:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import RoundFeature, ServerRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.participation.departures import Departures
 
@@ -16,7 +16,7 @@ class WarnOfDepartedClients(RoundFeature):
         self._departures = Departures(loop.experiment.process, None if scenario.buffered_server else scenario.rounds)
         self._is_watching = self._departures.are_possible
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         if not self._is_watching or record.outcome.update is None:
             return
         totals = self.loop.progress.totals

@@ -12,13 +12,15 @@ import numpy as np
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import Vector
 from fedsim.engine.experiment.sampling_variance import mark_probe
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState, ServerRecord
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.doubts import PROBE_MARKS
 from fedsim.metrics.metric import Metric, Round
+from fedsim.metrics.summary_types import Summary
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
+from fedsim.server.base import RoundResult
 from fedsim.server.strategy import RuleStrategy
 
 if TYPE_CHECKING:
@@ -61,7 +63,7 @@ class Probe(RoundFeature):
             self._values["probe_delay"] = self.probe.measure_staleness_error(loop.grid, server, buffer)
         self._values["probe_s"] = perf_counter() - start
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         states = self.probe.advance_compared_rule_states(record.before.compared_rule_states, record.outcome.cohort)
         self.loop.progress.compared_rule_states = states
         record.values |= self._values
@@ -70,7 +72,7 @@ class Probe(RoundFeature):
             error = self._measure_error(np.zeros(self.probe.num_parameters) if update is None else update)
             record.values.setdefault("probe_update_error", error)
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         results = self.loop.latest_results.get("probe")
         return {PROBE_MARKS: mark_probe(self.loop.experiment, results)} if results else {}
 
@@ -82,7 +84,7 @@ class AuditMemory(RoundFeature):
     loop: ServerLoop
     every: int
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         if record.number % self.every:
             return
         loop = self.loop
@@ -100,7 +102,7 @@ class RecordScalars(RoundFeature):
 
     loop: ServerLoop
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         replies = [reply for reply in record.outcome.replies if reply.scalars]
         if scalars := [pair for reply in replies for pair in zip(reply.clients.tolist(), reply.scalars, strict=False)]:
             self.loop.csv.scalars.add(record.number, scalars)
@@ -112,7 +114,7 @@ class ReportStaleness(RoundFeature):
 
     loop: ServerLoop
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         if (in_flight := self.loop.progress.server.in_flight) is not None:
             record.values["model_versions"] = float(len(in_flight.versions))
 
@@ -121,7 +123,7 @@ class ReportStaleness(RoundFeature):
             self.loop.latest_results["staleness"] = summarize_staleness(staleness)
         return {}
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         staleness = self.loop.latest_results.get("staleness")
         return {"staleness": staleness} if staleness else {}
 
@@ -133,9 +135,10 @@ class CustomMetrics(RoundFeature):
     loop: AnyRoundLoop
     metrics: Sequence[Metric]
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         round = Round(record.number, record.outcome.cohort.clients, record.values)
         if isinstance(self.loop, ServerLoop):
+            assert isinstance(record.outcome, RoundResult)
             round = replace(round, params=self.loop.trained_params, update=record.outcome.update)
         record.values |= {metric.name: float(metric.of(round)) for metric in self.metrics if metric.of is not None}
 

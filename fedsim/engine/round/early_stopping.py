@@ -8,8 +8,9 @@ from math import isnan, nan
 from typing import Any
 
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.metrics.summary_types import Summary
 from fedsim.scenario import EarlyStoppingConfig, Scenario
 from fedsim.scenario.plugins import build_run_catalog, format_plugin_location
 
@@ -143,7 +144,7 @@ class StopConditions(RoundFeature):
     def start(self, state: RunState[Any]) -> None:
         state.early_stopping = EarlyStopping()
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         state = self._loop.state
         if record.is_finite != state.early_stopping.finite:
             state.early_stopping = replace(state.early_stopping, finite=record.is_finite)
@@ -176,7 +177,7 @@ class StopConditions(RoundFeature):
         reason = stopping.find_stop_reason(self._stop, round, higher=self._higher)
         return None if reason is None else ("stopped", reason)
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         stop = self._stop if self._loop.status == "stopped" else None
         gave_up = stop and self._loop.state.early_stopping.is_stopping_for_lack_of_progress(
             stop, self._loop.last_round, higher=self._higher

@@ -7,18 +7,23 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 from fedsim.core import Failure
 from fedsim.core.state_serialization import SAVED_AS
+from fedsim.metrics.summary_types import Summary
 
 # `fedsim.run` imports the callbacks before its fork server starts, which must precede PyTorch.
 if TYPE_CHECKING:
     from fedsim.backends.grid import RoundWork
     from fedsim.engine.experiment.client_evaluation import ServerModels
+    from fedsim.engine.round.server_loop import TrainingState
     from fedsim.participation.simulator import RoundAttendance
+    from fedsim.server.base import RoundResult
+    from fedsim.server.gossip import GossipRoundResult
 
 ProgressT = TypeVar("ProgressT")
+OutcomeT = TypeVar("OutcomeT")
 
 
 @dataclass
@@ -36,18 +41,23 @@ class RunState(Generic[ProgressT]):
 
 
 @dataclass
-class RoundRecord:
+class RoundRecord(Generic[ProgressT, OutcomeT]):
     """A round after its step. Features may add to `values`, ask for an evaluation, and clear `is_changed`."""
 
     number: int
     attendance: RoundAttendance
-    outcome: Any
-    before: Any
+    outcome: OutcomeT
+    before: ProgressT
     """The loop's progress before the round."""
     values: dict[str, float]
     is_evaluated: bool
     is_finite: bool
     is_changed: bool = True
+
+
+ServerRecord: TypeAlias = "RoundRecord[TrainingState, RoundResult]"
+GossipRecord: TypeAlias = "RoundRecord[object, GossipRoundResult]"
+AnyRecord: TypeAlias = "RoundRecord[object, RoundResult | GossipRoundResult]"
 
 
 class RoundFeature:
@@ -76,8 +86,8 @@ class RoundFeature:
     def on_failures(self, round: int, failures: Sequence[Failure]) -> None:
         """See the clients' failures before they may end the run."""
 
-    def after_step(self, record: RoundRecord) -> None:
-        """Count a round, and add its metrics."""
+    def after_step(self, record: RoundRecord[Any, Any]) -> None:
+        """Count a round, and add its metrics. An override names the record of the loops that it serves."""
 
     def describe_clients(self) -> dict[str, Any]:
         """Return arrays with one value per client, in a round that is evaluated."""
@@ -96,6 +106,6 @@ class RoundFeature:
     def finish(self) -> None:
         """Warn about the run as a whole."""
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         """Return entries of the run's summary."""
         return {}

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedsim.core.update_age import mark_recent
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import RoundFeature, ServerRecord
 from fedsim.plugins.errors import PluginError
 
 
@@ -17,7 +17,7 @@ class CheckUpdateAges(RoundFeature):
 
     max_age: int
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         coefficients = record.outcome.coefficients
         if coefficients is None or coefficients.stale is None:
             return

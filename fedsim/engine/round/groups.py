@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.metrics.summary_types import Summary
 
 
 class ReportGroups(RoundFeature):
@@ -26,7 +27,7 @@ class ReportGroups(RoundFeature):
     def start(self, state: RunState[Any]) -> None:
         state.group_counts = np.zeros(len(self.names), np.int64)
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         cohort = record.outcome.cohort
         state = self.loop.state
         # A client can be in a buffer twice.
@@ -43,7 +44,7 @@ class ReportGroups(RoundFeature):
                 metrics |= self._tag("group_weight", weights / weights.sum())
         return metrics
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         sizes = np.diff(self.membership.boundaries).tolist()
         targets = self.membership.sum_by_group(self.loop.experiment.population.weights).tolist()
         groups = zip(self.names, sizes, targets, strict=True)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import AnyRecord, RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.limits import ATTENDANCE, LATE, LIMITS, NEVER_CONTRIBUTED
+from fedsim.metrics.summary_types import Summary
 
 
 @dataclass
@@ -17,7 +17,7 @@ class ReportLimits(RoundFeature):
 
     loop: AnyRoundLoop
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         if "num_late" not in record.values:
             return
         saved = self.loop.latest_results
@@ -30,7 +30,7 @@ class ReportLimits(RoundFeature):
                 LATE.whole: counts[LATE.whole] + int(record.values["num_invited"]),
             }
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         loop = self.loop
         counts = dict(loop.latest_results.get(ATTENDANCE, {}))
         has_trained = loop.progress.totals.last_seen > 0 if isinstance(loop, ServerLoop) else loop.progress.has_trained

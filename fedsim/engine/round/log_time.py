@@ -6,11 +6,12 @@ import logging
 from typing import Any
 
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.metrics.doubts import IGNORED_WAITING, MIXED_CLOCKS, OVERRUNS, UNEQUAL_ROUNDS
 from fedsim.metrics.measured.time import VIRTUAL_S, VIRTUAL_WORK_S
+from fedsim.metrics.summary_types import Summary
 from fedsim.participation.traces.nesting import find_traces
 from fedsim.participation.traces.pace import LogTime, Pace, find_round_length
 from fedsim.scenario.checks.idle_settings import list_trace_clocks
@@ -52,7 +53,7 @@ class KeepLogTime(RoundFeature):
     def between_rounds(self) -> tuple[str, str] | None:
         return None if self._has_next_round else ("stopped", NOBODY_COMES)
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         loop = self.loop
         values = record.values
         work_s = values.get(VIRTUAL_S)
@@ -81,7 +82,7 @@ class KeepLogTime(RoundFeature):
     def finish(self) -> None:
         self._warn(find_time_doubt(self.loop.experiment) or self._describe_overruns())
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         time = self.loop.state.log_time
         if not self._has_trace and time is None:
             return {}

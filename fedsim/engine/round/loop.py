@@ -35,6 +35,7 @@ from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.limits import LIMITS
+from fedsim.metrics.summary_types import Summary
 from fedsim.participation import ScheduleHash
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
@@ -373,10 +374,13 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         log.warning("%s", text)
         self.whole_run_limits[kind] = text
 
-    def summarize_features(self) -> dict[str, Any]:
+    def summarize_features(self) -> Summary:
         """Return the features' entries of the run's summary."""
         features = self.features if self.is_training_state_loaded else ()
-        return {name: value for feature in features for name, value in feature.summarize().items()}
+        summary: Summary = {}
+        for feature in features:
+            summary |= feature.summarize()
+        return summary
 
     @abstractmethod
     def collect_final_models(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:

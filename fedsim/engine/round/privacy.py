@@ -8,9 +8,10 @@ from typing import Any
 
 from fedsim.clients.update_validation import is_injected
 from fedsim.core import Failure
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.events import Notice
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.tenths import by_tenth
 from fedsim.privacy.ledger import Ledger, Spending
 
@@ -49,7 +50,7 @@ class PrivacyAccount(RoundFeature):
         text = f"no epsilon is reported: {reason}"
         self.loop.emit(Notice(run=self.loop.run_id, round=round, kind="privacy", text=text))
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         started = self.loop.list_started_clients(record.attendance, record.outcome)
         scheduled = record.attendance.scheduled
         steps = record.attendance.steps
@@ -72,5 +73,5 @@ class PrivacyAccount(RoundFeature):
         for name in [name for name in values if self._is_withheld and name.startswith("dp_epsilon")]:
             del values[name]
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         return {"privacy": self.ledger.summarize(self._spending, self.loop.last_round)} if self._spending else {}

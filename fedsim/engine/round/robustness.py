@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedsim.backends.grid import RoundWork
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import RoundFeature, ServerRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.tenths import by_tenth
 from fedsim.server.collusion import add_common_row
@@ -33,7 +33,7 @@ class Robustness(RoundFeature):
         server = loop.experiment.create_server_context(round, loop.progress.server.params)
         return add_common_row(attack, attackers, work, loop.grid, server)
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         attackers = self.loop.experiment.population.attackers
         progress = self.loop.progress
         values = {}

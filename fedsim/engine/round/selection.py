@@ -13,7 +13,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids
 from fedsim.core.draw import Draw
 from fedsim.engine.branch.point import join_cohorts
-from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.tenths import by_tenth
@@ -126,7 +126,7 @@ class RunSelection(RoundFeature):
         )
         return clients[(seconds <= (clock.deadline_s or np.inf)) & ~find_dropouts(traces, round, clients, seconds)]
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         attendance = record.attendance
         outcome = record.outcome
         if self._counts_places:

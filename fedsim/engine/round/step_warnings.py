@@ -12,7 +12,7 @@ from fedsim.core import Population, Rule
 from fedsim.core.contracts import WEIGHT, Ids
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.traits import ABSENT
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import RoundFeature, ServerRecord
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.server.base import RoundResult
 from fedsim.strategies.robust import RobustRule
@@ -31,7 +31,7 @@ class StepWarnings(RoundFeature):
     def __post_init__(self) -> None:
         self._offers_cutoff = read_traits(self.loop.experiment.scenario.strategy.rule).cutoff is not ABSENT
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: ServerRecord) -> None:
         outcome = record.outcome
         experiment = self.loop.experiment
         rule = experiment.scenario.strategy.rule

@@ -14,8 +14,10 @@ import numpy as np
 from fedsim.core.contracts import Parameters
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import AnyRecord, RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.server_loop import TrainingState
+from fedsim.metrics.summary_types import Summary
 from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.server.base import RoundResult
 
@@ -104,11 +106,12 @@ class PauseReporter(RoundFeature):
         """The current pause."""
         return self.loop.state.pause or Pause()
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         experiment = self.loop.experiment
         outcome = record.outcome
         round = record.number
         if isinstance(outcome, RoundResult):
+            assert isinstance(record.before, TrainingState)
             before = record.before.server.params
             after = self.loop.progress.server.params
             cause = find_server_pause(experiment, before, after, outcome)
@@ -132,7 +135,7 @@ class PauseReporter(RoundFeature):
         if self._is_notable(round) and (self.pause.trained or self.pause.rounds < round):
             self._warn(self.pause.cause, *self._explain(round))
 
-    def summarize(self) -> dict[str, str]:
+    def summarize(self) -> Summary:
         """Return the summary's entry `unchanged`, unless the run ended by converging or has the entry `empty`."""
         round = self.loop.last_round
         has_moved = self.pause.rounds < round

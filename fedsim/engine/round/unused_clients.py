@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 
 from fedsim.core.client_names import UNKNOWN
 from fedsim.core.contracts import Vector
-from fedsim.engine.round.feature import RoundFeature, RoundRecord
+from fedsim.engine.round.feature import AnyRecord, RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.limits import OFFLINE_CLIENTS
+from fedsim.metrics.summary_types import Summary
 from fedsim.participation.traces.nesting import PlacedTrace, find_traces
 
 
@@ -25,7 +25,7 @@ class WarnOfUnusedClients(RoundFeature):
         self._is_ready = any(one.trace.timetable is not None for one in self._traces)
         self._has_looked = False
 
-    def after_step(self, record: RoundRecord) -> None:
+    def after_step(self, record: AnyRecord) -> None:
         if self._traces and self._server is None and not self._is_ready and not self._has_looked:
             self._warn(self.loop.experiment.scenario.rounds, record.number)
             self._has_looked = True
@@ -36,7 +36,7 @@ class WarnOfUnusedClients(RoundFeature):
         elif self._is_ready:
             self._warn(self.loop.last_round, self.loop.last_round)
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         traces = [one.trace for one in self._traces]
         if any(trace.count_seconds(self._count_rounds()) >= trace.lengths_s.max() for trace in traces):
             return {"trace": {"is_covered": True}}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from hashlib import sha256
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from fedsim.data.lazy import LazyData
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import find_plugins
 
-DATA_HASH_KEY = "data_sha256"
+DATA_HASH_KEY: Final = "data_sha256"
 """The key in the summary."""
 
 

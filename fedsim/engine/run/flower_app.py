@@ -24,6 +24,7 @@ from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.recorder import RunEventRecorder
+from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.participation import ScheduleHash
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.run_folder.formats.event_log import EventLog
@@ -245,8 +246,8 @@ def _run_flower_app_and_save_metrics(
     params_bytes = b"".join(np.ascontiguousarray(values).tobytes() for values in app_participation.params.values())
     if app_participation.params:
         folder.write_params(app_participation.params)
-    summary = {
-        **identity,
+    summary: Summary = {
+        **as_summary(identity),
         "status": status,
         "reason": None if error is None else str(error),
         "clients": num_nodes,

@@ -33,6 +33,7 @@ from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.database_address import restore_password
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.run_folder.backup import remove_results_backup
 from fedsim.run_folder.checksums import has_rounds_csv_changed
@@ -103,7 +104,7 @@ class Run:
     summary: Mapping[str, Any] = field(repr=False)
 
     @classmethod
-    def from_session(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
+    def from_session(cls, session: RunSession, summary: Summary) -> Run:
         """Create the result object of a finished run from its summary and the `RunSession` that executed it."""
         run = cls(session.run_id, session.folder.path.absolute(), restore_password(session.outputs.store), summary)
         if "model.name" in find_plugins(session.scenario):
@@ -277,7 +278,7 @@ class Run:
                 f"strategy: this gossip run has no {CLIENT_MODELS_FILE}, because an earlier release wrote it; "
                 f"read the client's row of the array `nodes` in {self.folder / PARAMS_FILE}"
             )
-        personalized = has_peers or "personal_tensors" in self.summary
+        personalized = has_peers or self.summary.get("personal_tensors") is not None
         model = read_client_model(self.folder, client, self.summary["clients"], personalized=personalized)
         return {name: array for name, array in model.items() if not has_peers or name != "nodes"}
 
@@ -331,9 +332,17 @@ def open_run(folder: str | os.PathLike[str]) -> Run:
         from fedsim.store.run_folders import read_run_record
 
         record = read_run_record(path, vector_round=0)
-        summary = {name: getattr(record.started, name) for name in ("run", "name", "strategy", "seed", "folder")}
-        summary |= {"clients": record.started.num_clients, "rounds": record.last_round}
-        summary |= {"status": UNFINISHED, "final": {}}
+        summary = {
+            "run": record.started.run,
+            "name": record.started.name,
+            "strategy": record.started.strategy,
+            "seed": record.started.seed,
+            "folder": record.started.folder,
+            "clients": record.started.num_clients,
+            "rounds": record.last_round,
+            "status": UNFINISHED,
+            "final": {},
+        }
     configured = (read_settings(path).get("metrics") or {}).get("store")
     store = locate_database_from_summary(path, summary) or resolve_run_database_address(path, configured)
     return Run(run, path, restore_password(store), summary)
@@ -592,7 +601,7 @@ def open_existing_run(
 
 
 def _rebuild_run_events(
-    previous: PreviousRun, folder: Path, store: str, summary: Mapping[str, Any]
+    previous: PreviousRun, folder: Path, store: str, summary: Summary
 ) -> tuple[RunStarted, list[RoundDone], RunEnded]:
     """Rebuild the log events of a finished run (start, each round, end) from the files in its run folder."""
     scenario = previous.scenario

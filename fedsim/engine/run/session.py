@@ -56,6 +56,7 @@ from fedsim.metrics.doubts import WARM_START
 from fedsim.metrics.events import Event
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
+from fedsim.metrics.summary_types import Summary
 from fedsim.participation import compute_running_hash
 from fedsim.run_folder.archive import upload_run_files
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
@@ -177,11 +178,11 @@ class RunSession:
         """The number of rounds that the run has completed, including those before it was resumed."""
         return self.loop.last_round if self.loop else 0
 
-    def run(self) -> dict[str, Any]:
+    def run(self) -> Summary:
         """Train a run to its last round and return its summary. If the run fails, write summary.json before raising."""
         return drive_run_to_completion(self.run_as_pausable_generator())
 
-    def run_as_pausable_generator(self) -> Suspendable[dict[str, Any]]:
+    def run_as_pausable_generator(self) -> Suspendable[Summary]:
         """Train a run as a generator that pauses in each round until it is sent the clients' replies.
 
         This lets the caller train the clients of several runs in one batch.

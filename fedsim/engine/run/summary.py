@@ -27,6 +27,7 @@ from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.declarations import record_declarations, record_directions
 from fedsim.metrics.forecast_summary import FORECAST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.state import FINISHED_STATUSES
@@ -59,69 +60,109 @@ class SessionState(Protocol):
     peak_memory_bytes: int
 
 
-def build_summary(session: SessionState, status: str, error: str | None) -> dict[str, Any]:
+def build_summary(session: SessionState, status: str, error: str | None) -> Summary:
     """Return the content of a run's summary.json, which holds the run's status and final metrics.
 
     If the run failed, `error` is the error message.
     """
+    return {
+        **_describe_ending(session, status, error),
+        **_describe_run(session),
+        **_list_hashes(session, status),
+        **_describe_results(session),
+        **_describe_execution(session),
+    }
+
+
+def _describe_ending(session: SessionState, status: str, error: str | None) -> Summary:
     loop = session.loop
+    summary: Summary = {"status": status, "reason": error}
+    if loop:
+        summary["reason"] = loop.stop_reason or error
+        if heuristics := session.experiment.compute_initial_rule_metrics()[1].heuristics:
+            summary["heuristics"] = [f"strategy.{option}" for option in heuristics]
+    if session.empty_run_warning is not None:
+        summary["empty"] = session.empty_run_warning
+    summary["objective_tv"] = summarize_bias(session.experiment) if loop else {}
+    if loop:
+        summary |= loop.summarize_features()
+    return summary
+
+
+def _describe_run(session: SessionState) -> Summary:
     experiment = session.experiment
     scenario = session.scenario
-    heuristics = experiment.compute_initial_rule_metrics()[1].heuristics if loop else ()
-    # In gossip, no model is personalized, because there is no global model for it to differ from.
-    personal_names = experiment.trainer.personal_tensor_names if experiment.gossip_settings is None else ()
+    summary: Summary = {"run": session.run_id}
+    if experiment.branch:
+        summary["parent"] = experiment.branch.describe()
+    if session.outputs.warm_start:
+        summary |= session.outputs.warm_start.summarize()
     sizes = experiment.data.num_examples
-    library = experiment.native_library
-    machine = {**reproducible_numerics.set_reproducible_numerics(), "device": session.device}
-    has_built_in = loop is not None and SAMPLING_VARIANCE not in loop.latest_results.get(REPLACED, ())
-    final = loop.latest_results["final"] if loop else {}
-    better = record_directions(session.catalog, final)
-    declarations = record_declarations(session.catalog, final)
-    # An earlier session may have had other data.
-    is_data_hashed = session.is_new and status in FINISHED_STATUSES and has_unhashed_data(scenario)
-    forecast = experiment.data.describe_forecast() if isinstance(experiment.data, EncodedTable) else None
     return {
-        "status": status,
-        "reason": (loop.stop_reason if loop else None) or error,
-        **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
-        **({} if session.empty_run_warning is None else {"empty": session.empty_run_warning}),
-        "objective_tv": summarize_bias(experiment) if loop else {},
-        **(loop.summarize_features() if loop else {}),
-        "run": session.run_id,
-        **({"parent": experiment.branch.describe()} if experiment.branch else {}),
-        **(session.outputs.warm_start.summarize() if session.outputs.warm_start else {}),
+        **summary,
         "name": scenario.name,
         "strategy": scenario.strategy.name,
         "method": find_method_parts(scenario),
         "seed": scenario.seed,
         "clients": experiment.population.num_clients,
         "client_sizes": {"min": int(sizes.min()), "max": int(sizes.max())},
-        "rounds": loop.last_round if loop else 0,
-        "scenario_hash": session.scenario_hash,
-        **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
-        "inputs": [_describe_input(file) for file in experiment.inputs],
-        **({"unhashed": list(unhashed)} if (unhashed := list_plugins_without_source_file(scenario)) else {}),
-        **({DATA_HASH_KEY: hash_data(experiment.data)} if is_data_hashed else {}),
-        "schedule_hash": loop.schedule_hash.hexdigest() if loop else None,
-        "params_sha256": hash_params(session.results[1]) if session.results else None,
-        **({"personal_tensors": list(personal_names)} if personal_names else {}),
-        "final": final,
-        **({FORECAST: forecast} if forecast else {}),
-        **({"better": better} if better else {}),
-        **({"declared_metrics": declarations} if declarations else {}),
-        **({"global_model": "incomplete"} if experiment.is_global_model_untrained else {}),
-        **({"judged": dict(per_client.description)} if (per_client := experiment.client_evaluation) else {}),
-        "probe": loop.latest_results.get("probe", {}) if loop else {},
-        **(
-            summarize_sampling_variance(experiment, experiment.sampling_variance, session.folder.path)
-            if has_built_in
-            else {}
-        ),
-        "timing": summarize_timing(loop.timing_history if loop else {}, session.startup_s),
+        "rounds": session.loop.last_round if session.loop else 0,
+    }
+
+
+def _list_hashes(session: SessionState, status: str) -> Summary:
+    experiment = session.experiment
+    summary: Summary = {"scenario_hash": session.scenario_hash}
+    if frozen := experiment.trainer.frozen_sha256:
+        summary["frozen_sha256"] = frozen
+    summary["inputs"] = [_describe_input(file) for file in experiment.inputs]
+    if unhashed := list_plugins_without_source_file(session.scenario):
+        summary["unhashed"] = list(unhashed)
+    # An earlier session may have had other data.
+    if session.is_new and status in FINISHED_STATUSES and has_unhashed_data(session.scenario):
+        summary[DATA_HASH_KEY] = hash_data(experiment.data)
+    summary["schedule_hash"] = session.loop.schedule_hash.hexdigest() if session.loop else None
+    summary["params_sha256"] = hash_params(session.results[1]) if session.results else None
+    return summary
+
+
+def _describe_results(session: SessionState) -> Summary:
+    experiment = session.experiment
+    latest = session.loop.latest_results if session.loop else {}
+    summary: Summary = {}
+    # In gossip, no model is personalized, because there is no global model for it to differ from.
+    if experiment.gossip_settings is None and experiment.trainer.personal_tensor_names:
+        summary["personal_tensors"] = list(experiment.trainer.personal_tensor_names)
+    summary["final"] = latest.get("final", {})
+    if isinstance(experiment.data, EncodedTable) and (forecast := experiment.data.describe_forecast()):
+        summary[FORECAST] = forecast
+    if better := record_directions(session.catalog, summary["final"]):
+        summary["better"] = better
+    if declarations := record_declarations(session.catalog, summary["final"]):
+        summary["declared_metrics"] = declarations
+    if experiment.is_global_model_untrained:
+        summary["global_model"] = "incomplete"
+    if experiment.client_evaluation:
+        summary["judged"] = dict(experiment.client_evaluation.description)
+    summary["probe"] = latest.get("probe", {})
+    if session.loop and SAMPLING_VARIANCE not in latest.get(REPLACED, ()):
+        summary |= summarize_sampling_variance(experiment, experiment.sampling_variance, session.folder.path)
+    return summary
+
+
+def _describe_execution(session: SessionState) -> Summary:
+    scenario = session.scenario
+    machine: dict[str, object] = {**reproducible_numerics.set_reproducible_numerics(), "device": session.device}
+    versions = dict(find_software_versions(scenario))
+    if library := session.experiment.native_library:
+        machine["native_vectors"] = describe_vectors()
+        versions["native_kernel"] = library
+    return {
+        "timing": summarize_timing(session.loop.timing_history if session.loop else {}, session.startup_s),
         "peak_rss_bytes": session.peak_memory_bytes or peak_rss_bytes(),
         "engine": {**session.engine_description, "deterministic": requires_deterministic_gpu_kernels(scenario.engine)},
-        "machine": machine | ({"native_vectors": describe_vectors()} if library else {}),
-        "versions": find_software_versions(scenario) | ({"native_kernel": library} if library else {}),
+        "machine": machine,
+        "versions": versions,
         "store": session.outputs.store,
         "folder": os.path.abspath(session.outputs.home),
     }

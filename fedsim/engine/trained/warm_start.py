@@ -27,6 +27,7 @@ from fedsim.engine.trained.seen_examples import (
     list_seen_examples,
 )
 from fedsim.metrics.doubts import WARM_START
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.discovery import find_source_run
 from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preprocessing
 from fedsim.run_folder.formats.summary import read_summary
@@ -68,7 +69,7 @@ class WarmStart:
         """The lines to show before training."""
         return [f"model.init: warning: {text}" for text in (self.leak, *self.differences) if text]
 
-    def summarize(self) -> dict[str, Any]:
+    def summarize(self) -> Summary:
         """Return the section of the summary."""
         return {WARM_START: {"source": str(self.folder)} | ({"unreliable": self.leak} if self.leak else {})}
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from fedsim.metrics.metric import CHART, DETAIL, RESULT, Facts, Metric, define_multi_valued_metric
 
 # The vectors in which an evaluation records the edges of its round's graph.
@@ -11,7 +13,7 @@ GRAPH_RECEIVERS = "graph_receivers"
 MAX_DRAWN_CLIENTS = 200
 """The graph of a run with more clients is not recorded."""
 ISOLATED_FRACTION = "isolated_fraction"
-OBJECTIVE_TV = "objective_tv"
+OBJECTIVE_TV: Final = "objective_tv"
 """A summary has a section of this name if gossip's bias is `missing` or `unreliable`, with the reason."""
 PEERS: Facts = ("peers",)
 NODES: Facts = ("peers", "labels")

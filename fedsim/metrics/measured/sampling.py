@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from fedsim.metrics.metric import RESULT, Metric
 
-SAMPLING_VARIANCE = "sampling_variance"
+SAMPLING_VARIANCE: Final = "sampling_variance"
 """The name of the metric, and of the section of a run's summary that says what it assumes or why it is missing."""
 
 METRICS = (

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from fedsim.metrics.metric import CHART, DETAIL, Facts, Metric, define_timing_metric
 
-VIRTUAL_S = "virtual_s"
+VIRTUAL_S: Final = "virtual_s"
 VIRTUAL_WORK_S = "virtual_work_s"
 CLOCK: Facts = ("clock",)
 PROBE: Facts = ("probe",)

@@ -21,6 +21,7 @@ from fedsim.metrics.missing_tenths import describe_missing_tenths
 from fedsim.metrics.registration import BUILT_IN
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.tenths import collect_tenths, is_tenth
 from fedsim.metrics.validity import NOT_MEASURED, is_global_model_untrained, is_measured
 from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
@@ -250,7 +251,7 @@ def format_run_result(
     """
     catalog = catalog or read_catalog([end.summary])
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
-    rounds = end.summary.get("rounds", "?")
+    rounds = end.summary.get("rounds", 0)
     lines = [f"{end.status} after {rounds} {pluralize('round', rounds)}{took}"]
     final = _select_numeric_metrics(end.summary.get("final", {}))
     detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
@@ -326,7 +327,7 @@ def _describe_variance(section: Mapping[str, Any], latest: Mapping[str, float]) 
     return rows
 
 
-def _describe_bias(summary: Mapping[str, Any], latest: Mapping[str, float]) -> dict[str, str]:
+def _describe_bias(summary: Summary, latest: Mapping[str, float]) -> dict[str, str]:
     title = "bias of the weights"
     section = summary.get("objective_tv", {})
     if "objective_tv" not in latest:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import SUMMARY_FILE
@@ -32,7 +32,7 @@ REQUIRED_KEYS = frozenset(
     }
 )
 """The keys that every summary contains."""
-CHECKSUM_KEY = "sealed"
+CHECKSUM_KEY: Final = "sealed"
 """The key of the checksum: the SHA-256 of the rest of the summary."""
 
 
