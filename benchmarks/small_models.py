@@ -1,9 +1,9 @@
-"""Time the README's scenarios, with default settings, beside an earlier release.
+"""Time the README's scenarios, with default settings.
 
-    git worktree add --detach /tmp/other 5fb60a85 && python -P /tmp/other/clients/kernels/native/build.py
-    python -m benchmarks.small_models --other /tmp/other [--parts round start ...] [--turns 3] [--jax] [--save]
+    python -m benchmarks.small_models [--parts round start ...] [--turns 3] [--jax] [--save | --other CHECKOUT]
 
-Both checkouts run in this environment, in turn, on the other checkout's scenario files. A ratio is the turns' median.
+With `--other`, both checkouts run in this environment, in turn, on the other checkout's scenario files. A ratio is the
+turns' median. Build its library first, with `python -P CHECKOUT/clients/kernels/native/build.py`.
 
 - `round`: the quickstart's time from round 20 to round 280, with its evaluations and all metrics. `--jax` adds a round
   of FedAvg of the same size (`benchmarks.jax_round`), which needs `pip install jax`.
@@ -124,52 +124,60 @@ def take_turns(turns: int, *timers: Callable[[], float | np.ndarray]) -> np.ndar
     return np.array([[timer() for timer in timers] for _ in range(turns)]).T
 
 
-def describe(title: str, other: np.ndarray, own: np.ndarray) -> list[str]:
-    return [title, *(f"{np.median(values):.2f}" for values in (other, own, other / own))]
+def describe(title: str, *times: np.ndarray) -> list[str]:
+    """Return a row with each checkout's median, and with their ratio if there are two."""
+    if len(times) == 2:
+        times = (*times, times[0] / times[1])
+    return [title, *(f"{np.median(values):.2f}" for values in times)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--other", type=Path, required=True, help="a checkout of the other release")
     parser.add_argument("--parts", nargs="+", choices=[*PARTS, *GATES], default=PARTS)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--jax", action="store_true", help="also time a round in JAX")
     parser.add_argument("--cpu", action="store_true", help="measure CPU time")
-    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
+    purpose = parser.add_mutually_exclusive_group()
+    purpose.add_argument("--other", type=Path, help="a checkout to compare with")
+    purpose.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
-    other, own = both = [Checkout(root.resolve(), options.cpu) for root in (options.other, HERE)]
-    quickstart, comparison = (other.root / "scenarios" / f"{name}.yaml" for name in ("quickstart", "first-comparison"))
+    checkouts = [Checkout(root.resolve(), options.cpu) for root in (options.other, HERE) if root]
+    own = checkouts[-1]
+    quickstart = checkouts[0].root / "scenarios/quickstart.yaml"
+    comparison = quickstart.with_stem("first-comparison")
     one_round = "run", quickstart, "--set", "rounds=1"
-    for checkout in both:
+    for checkout in checkouts:
         # The first run compiles Python's bytecode.
         checkout.time_fedsim(*one_round)
     rows = []
     if "round" in options.parts:
-        timers = [partial(checkout.time_round, _ROUNDS, quickstart) for checkout in both]
+        timers = [partial(checkout.time_round, _ROUNDS, quickstart) for checkout in checkouts]
         if options.jax:
             timers.append(partial(own.time_round, _JAX_ROUNDS))
-        before, now, *jax = take_turns(options.turns, *timers)
-        rows.append(describe("The quickstart's round, ms", before, now))
-        rows += [describe("The same, with JAX as the other", times, now) for times in jax]
+        rounds = take_turns(options.turns, *timers)
+        rows.append(describe("The quickstart's round, ms", *rounds[: len(checkouts)]))
+        if options.jax:
+            rows.append(describe("The same in a JAX loop, ms", *(rounds[-1] for _ in checkouts)))
     if "start" in options.parts:
-        timers = [partial(checkout.time_fedsim, *one_round) for checkout in both]
+        timers = [partial(checkout.time_fedsim, *one_round) for checkout in checkouts]
         timers.append(partial(own.time_command, sys.executable, "-c", "import torch"))
-        before, now, torch = take_turns(options.turns, *timers)
-        rows.append(describe("A run of one round, s", before, now))
-        rows.append(describe("The same, over `import torch`", before / torch, now / torch))
+        *starts, torch = take_turns(options.turns, *timers)
+        rows.append(describe("A run of one round, s", *starts))
+        rows.append(describe("The same, over `import torch`", *(start / torch for start in starts)))
     if "comparison" in options.parts:
-        timers = [partial(checkout.time_fedsim, "compare", comparison) for checkout in both]
+        timers = [partial(checkout.time_fedsim, "compare", comparison) for checkout in checkouts]
         rows.append(describe("`first-comparison.yaml`, s", *take_turns(options.turns, *timers)))
     if "methods" in options.parts:
         overrides = json.dumps([*METHODS.values()])
-        timers = [partial(checkout.time_round, _METHOD_ROUNDS, quickstart, overrides) for checkout in both]
+        timers = [partial(checkout.time_round, _METHOD_ROUNDS, quickstart, overrides) for checkout in checkouts]
         for name, times in zip(METHODS, take_turns(options.turns, *timers), strict=True):
             rows.append(describe(f"A round with {name}, ms", *times))
     for script in (GATES[part] for part in options.parts if part in GATES):
         # A failure of this release should show before the other's half hour.
-        own_times, other_times = own.time_gate(script), other.time_gate(script)
-        rows += [describe(f"`{name}`, s", np.array(other_times[name]), np.array(own_times[name])) for name in own_times]
-    header = ["CPU time" if options.cpu else "Wall time", "Other", "This release", "Speed"]
+        gates = [checkout.time_gate(script) for checkout in reversed(checkouts)]
+        rows += [describe(f"`{name}`, s", *(np.array(gate[name]) for gate in reversed(gates))) for name in gates[0]]
+    clock = "CPU time" if options.cpu else "Wall time"
+    header = [clock, "Other", "This checkout", "Speed"] if options.other else ["", clock]
     publish("Small models", table(header, rows), options.save)
 
 
