@@ -22,6 +22,17 @@ plugins:
       redirect_maps:
         explanation/findings.md: explanation/published-numbers.md
         how-to/custom-strategy.md: how-to/write-your-own-method.md
+        reference/client-hooks.md: how-to/write-your-own-method.md
+        reference/custom-models.md: how-to/custom-model.md
+        reference/deadlines.md: how-to/client-sampling.md
+        reference/flower-deployment.md: how-to/deploy-with-flower.md
+        reference/gpu-nodes.md: how-to/gpus.md
+        reference/hosts-and-traffic.md: how-to/performance.md
+        reference/kernels.md: how-to/native-kernel.md
+        reference/scenario-files.md: how-to/write-a-scenario.md
+        reference/segmentation-masks.md: how-to/segmentation-and-survival.md
+        reference/split-files.md: how-to/non-iid-data.md
+        how-to/platforms.md: how-to/install.md
 markdown_extensions:
   - tables
   - admonition
@@ -61,7 +72,6 @@ nav:
   - compatibility.md
   - Installation:
       - how-to/install.md
-      - macOS, Windows and Colab: how-to/platforms.md
       - Troubleshooting: how-to/troubleshooting.md
       - Migrate to fedsim: how-to/migrate.md
   - Results:
@@ -137,15 +147,9 @@ nav:
       - reference/python-api.md
       - reference/paper-reproductions.md
       - Inputs:
-          - Scenario files: reference/scenario-files.md
           - Table formats: reference/table-formats.md
-          - Split files: reference/split-files.md
-          - Segmentation masks: reference/segmentation-masks.md
-          - Custom models: reference/custom-models.md
       - Training:
           - Traces: reference/traces.md
-          - Deadlines: reference/deadlines.md
-          - Client hooks: reference/client-hooks.md
           - Gossip: reference/gossip.md
           - Privacy accounting: reference/privacy.md
           - Tuning: reference/tuning.md
@@ -155,11 +159,6 @@ nav:
           - Result tables: reference/result-tables.md
           - Dashboard charts: reference/dashboard-charts.md
           - Metrics service: reference/metrics-service.md
-      - Machines:
-          - Kernels: reference/kernels.md
-          - Hosts and traffic: reference/hosts-and-traffic.md
-          - Nodes on GPUs: reference/gpu-nodes.md
-          - Flower deployment: reference/flower-deployment.md
       - Older releases:
           - Differences between releases: reference/releases.md
           - Results of older releases: reference/older-results.md

@@ -334,7 +334,8 @@ def test_manual_example_trains_and_reloads_model(tmp_path: Path, monkeypatch: py
         (text,) = re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
         (tmp_path / file).write_text(text)
     assert fedsim.run(tmp_path / "scenario.yaml", out=tmp_path / "run", rounds=8).final["test_accuracy"] > 0.3
-    (text,) = re.findall(r"^```py\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
+    section = (ROOT / "docs/how-to/predict.md").read_text().partition("## Load the trained model")[2]
+    text = re.findall(r"^```py\n(.*?)^```", section, re.DOTALL | re.MULTILINE)[0]
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "net", raising=False)
     found: dict[str, Any] = {}
