@@ -24,16 +24,17 @@ from fedsim.core.needs import has_server
 from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.core.text_plan import TextPlan
 from fedsim.core.training_method import BuiltInTraining
+from fedsim.models.traits import read_model_traits
 from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.simulator import count_local_steps
 from fedsim.pipeline.hook_list import HookList
 from fedsim.plugins.extension_point import is_users
 from fedsim.scenario import Scenario
 from fedsim.scenario.client_hooks import check_created_hooks, list_all_hooks, list_client_hooks
+from fedsim.strategies.peers import is_gossip
 
 if TYPE_CHECKING:
     from fedsim.clients.gossip.state import GossipSettings
-    from fedsim.strategies.gossip import Gossip
 
 RecordedScalars = Mapping[tuple[int, int], Any]
 """The float32 scalars (n,) that the clients sent in a run, by round and client."""
@@ -158,7 +159,8 @@ def build_gossip_settings(
     from fedsim.clients.gossip.state import GossipSettings
     from fedsim.strategies.gossip import find_custom_average
 
-    rule: Gossip = scenario.strategy
+    rule = scenario.strategy
+    assert is_gossip(rule)
     personal = scenario.personal
     has_phases = personal is not None and personal.changes_training
     return GossipSettings(
@@ -168,7 +170,7 @@ def build_gossip_settings(
         restores_variance=rule.correction == "variance",
         reports_variance=rule.track_variance,
         tensors=rule.tensors,
-        has_common_start=rule.initialisation == "common" and not getattr(scenario.model, "has_per_node_init", False),
+        has_common_start=rule.initialisation == "common" and not read_model_traits(scenario.model).has_per_node_init,
         tracks_gradients=rule.tracking,
         compression=uplink,
         keeps_optimizer=not has_custom_training and not has_phases,

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from flwr.app import RecordDict
@@ -349,8 +349,7 @@ class Experiment:
     @cached_property
     def rule(self) -> Rule:
         """The aggregation rule, which turns the clients' updates into an update of the global model."""
-        rule: Rule = self.own_rule or self.scenario.strategy.rule
-        return rule
+        return cast("Rule", self.own_rule or self.scenario.strategy.rule)
 
     @cached_property
     def rule_needs_model(self) -> bool:
@@ -431,6 +430,7 @@ class Experiment:
 
     def create_gossip_strategy(self, environment: ParticipationSimulator) -> GossipStrategy:
         """Create the Flower strategy that coordinates decentralized (gossip) training."""
+        assert is_gossip(self.scenario.strategy)
         return server_side.create_gossip_strategy(
             self.scenario.strategy, self.environment_info, self.population.weights, environment, self.num_nodes
         )
@@ -617,6 +617,7 @@ class Experiment:
     def _follows_gossip_shares(self) -> bool:
         from fedsim.strategies.peers.shares import explain_missing_shares
 
+        assert is_gossip(self.scenario.strategy)
         reason = explain_missing_shares(self.scenario.strategy, self.population.num_clients)
         return self.behaviors.reports_gossip_bias and reason is None
 
