@@ -60,7 +60,6 @@ from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import is_built_in_metric
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import AdapterLayout
 from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
@@ -77,6 +76,7 @@ from fedsim.pipeline.hook_list import HookList
 from fedsim.privacy.ledger import Ledger
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.scenario import Scenario
+from fedsim.scenario.plugins import build_run_catalog
 from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
@@ -445,7 +445,8 @@ class Experiment:
     @cached_property
     def sampling_variance(self) -> EstimateSamplingVariance | str | None:
         """The step that estimates this metric, the reason why none does, or None if the run has no such metric."""
-        if not self.behaviors.reports_sampling_variance or not is_built_in_metric(SAMPLING_VARIANCE):
+        catalog = build_run_catalog(self.scenario)
+        if not self.behaviors.reports_sampling_variance or not catalog.is_built_in(SAMPLING_VARIANCE):
             return None
         if reason := variance_estimate.explain_missing_estimate(self.scenario, self.lora_adapters):
             return reason

@@ -251,8 +251,9 @@ def format_run_result(
     """
     catalog = catalog or read_catalog([end.summary])
     took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
-    rounds = end.summary.get("rounds", 0)
-    lines = [f"{end.status} after {rounds} {pluralize('round', rounds)}{took}"]
+    rounds = end.summary.get("rounds")
+    length = "? rounds" if rounds is None else f"{rounds} {pluralize('round', rounds)}"
+    lines = [f"{end.status} after {length}{took}"]
     final = _select_numeric_metrics(end.summary.get("final", {}))
     detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}
