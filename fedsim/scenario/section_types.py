@@ -18,6 +18,7 @@ else:
     from fedsim.data.traits import DataConfig
     from fedsim.models.config import Model
 
-    StrategySection: TypeAlias = Strategy  # type: ignore[no-redef, misc, unused-ignore]
-    ModelSection: TypeAlias = Model  # type: ignore[no-redef, misc, unused-ignore]
-    DataSection: TypeAlias = DataConfig  # type: ignore[no-redef, misc, unused-ignore]
+    # Pyright prefers the last annotated declaration, so these have no annotation.
+    StrategySection = Strategy  # type: ignore[misc, unused-ignore]
+    ModelSection = Model  # type: ignore[misc, unused-ignore]
+    DataSection = DataConfig  # type: ignore[misc, unused-ignore]
