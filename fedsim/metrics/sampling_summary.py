@@ -27,7 +27,7 @@ from fedsim.metrics.summary_types import Summary
 
 _SCHEDULES = create_lazy_catalog("fedsim.optimizers.schedules", "kind")
 
-UNDECLARED = "the participation declares no sampling design, so the true variance can be many times larger or smaller"
+UNDECLARED = "fedsim does not know how the clients were drawn, so the true variance can be many times larger or smaller"
 
 
 def summarize_estimates(

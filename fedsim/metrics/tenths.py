@@ -19,7 +19,7 @@ def define_tenths(name: str, meaning: str, title: str, when: Facts = (), unit: s
     """Define the metric `NAME_by_tenth`, whose tags are 1 to 10."""
     text = f"{meaning}, by tenth of the clients in order of p_i (the tag; 1 takes part least often)"
     return define_multi_valued_metric(
-        name + SUFFIX, unit, text, when=when, title=f"{title} by tenth of p_i", shown_in=DETAIL
+        name + SUFFIX, unit, text, when=when, title=f"{title} by availability decile", shown_in=DETAIL
     )
 
 

@@ -34,7 +34,7 @@ class SelectionRound:
     ----------
     number : the round number. The first round is 1.
     available : the ascending IDs of the available clients.
-    size : the number of places, m. `devices.invite` raises it above the selector's own `size`.
+    size : the number of clients to select, m. `devices.invite` raises it above the selector's own `size`.
 
     Examples
     --------

@@ -141,7 +141,7 @@ def _explain_invalid_choice(selector: Selector, result: Any, round: SelectionRou
     if len(np.unique(clients)) < len(clients):
         return f"chose a client twice in round {round.number}"
     if not isinstance(result, Draw):
-        return f"chose {len(clients)} clients for {round.size} places" if len(clients) > round.size else None
+        return f"chose {len(clients)} clients, but `size` is {round.size}" if len(clients) > round.size else None
     chances = np.asarray(result.chances)
     if chances.shape != clients.shape or not ((chances > 0) & (chances <= 1)).all() or (np.diff(clients) < 0).any():
         return "must return ascending clients, each with a chance above 0 and at most 1"

@@ -57,7 +57,7 @@ card:
   source: {paper: "fedsim's own benchmark, with the phones of the repository dhruvsgarg/flame, which credits MobiPerf"}
   ours:
     - >-
-      All methods: each seed deals 100 of the 300 phones to the clients at random. That does not tie availability to the
+      All methods: each client follows the log of one of 300 phones, chosen at random. That does not tie availability to the
       data, as rare-clients does, so there may be less bias to correct than in a real fleet
     - >-
       All methods: the log's days 2 to 5 repeat from a random start, because all phones begin as online and their logs

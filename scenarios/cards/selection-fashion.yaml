@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
 # What does each selector gain, and whom does it starve? About 30 of 100 clients are available in a round, with a
-# probability that depends on their labels, and the server has 8 places. The clients' speeds differ widely.
+# probability that depends on their labels, and the server selects 8. The clients' speeds differ widely.
 #
 #   fedsim data get fashion-mnist
 #   fedsim reproduce selection-fashion
@@ -54,7 +54,7 @@ card:
   seeds: 5
   last: 3
   claims:
-    - says: oldest gives the rarest tenth of the clients more places
+    - says: oldest selects the rarest tenth of the clients more often
       metric: places_by_tenth.1
       of: oldest
       above: uniform

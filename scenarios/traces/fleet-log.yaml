@@ -11,8 +11,8 @@ participation:
   columns: {client: vehicle, start: parked, end: left}
   round_s: 1800
   between: ["2024-03-04", "2024-03-18"]
-  assign: random  # Each seed deals the vans to the clients,
-  offset_s: random  # and starts at another time.
+  assign: random  # Each client follows one van, chosen at random.
+  offset_s: random  # Each seed starts at another time.
   dropouts: true  # A van that leaves during a round does not reply.
 server: {average_rounds: 48}  # The result is an average over about one day of models.
 evaluate: {every: 20}

@@ -14,7 +14,7 @@ __all__ = ["browser", "page", "shoot", "tab"]
 pytestmark = pytest.mark.full
 
 KEYS = {"attack": {"kind": "backdoor", "clients": [0]}, "strategy": {"name": "krum", "f": 2}, "evaluate.every": 2}
-TITLES = ("attack success rate", "attackers per round", "skipped steps", "share of the weight by tenth of p_i")
+TITLES = ("attack success rate", "attackers per round", "skipped steps", "share of the weight by availability decile")
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def test_page(address, page, store, shoot):
     page.goto(f"{address}/#/runs/{store.runs()[0].run}")
     for title in ("Attack success rate", "Attackers", "Skipped steps"):
         expect(page.locator(f"section[aria-label='{title}']")).to_have_count(1)
-    tenths = page.locator("section[aria-label='Share of the weight by tenth of p_i']")
+    tenths = page.locator("section[aria-label='Share of the weight by availability decile']")
     tenths.scroll_into_view_if_needed()
     expect(tenths.locator(".barlayer .point")).to_have_count(10)
     shoot("attack")

@@ -256,7 +256,7 @@ def _describe_dataset(scenario: Scenario, dataset: ClientData) -> str:
     elif isinstance(config, Table) and resolve_path(config.path, scenario.folder).is_dir():
         parts.append("one for each file")
     elif isinstance(config, Table) and config.window is not None:
-        parts.append("each with a stretch of rows")
+        parts.append("each with consecutive rows")
     elif partition is not None:
         parts.append(_describe_partition(partition))
     elif isinstance(config, Synthetic):

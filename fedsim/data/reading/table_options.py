@@ -36,7 +36,7 @@ class TableOptions(DatasetConfig):
     client: Annotated[str, MinLen(1)] | None = None
     """The column of client ids. Each distinct value is one client; clients are numbered in sorted order."""
     clients: Annotated[int, Ge(1)] | None = None
-    """The number of clients. It is not needed with `client` or a folder. With `window`, each gets a stretch of rows."""
+    """The number of clients. It is not needed with `client` or a folder. With `window`, each gets consecutive rows."""
     partition: AnyPoolPartition = IID
     """How the rows are partitioned among the clients, if there is no `client` column."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2

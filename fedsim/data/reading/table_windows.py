@@ -46,7 +46,7 @@ class WindowCutter:
         if short := _name_clients(split, np.diff(offsets) == 0):
             advice = f"shorten the window, leave them out with `data.short_clients: drop`, or {_BRIDGE_BREAKS}"
             raise ColumnError(
-                "window", f"{needed}, but the training rows of {short} have no such stretch with a target; {advice}"
+                "window", f"{needed}, but the training rows of {short} have no such window with a target; {advice}"
             )
         test_starts, test_owners = self._cut_test_rows(split)
         own = split.own and self._cut_index(*split.own)

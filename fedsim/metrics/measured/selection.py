@@ -26,7 +26,7 @@ METRICS = (
     define_tenths(
         "places",
         "the share of the server's selections so far, where p_i is the availability",
-        "share of the places",
+        "share of the selections",
         (*SELECTION, "server"),
     ),
 )

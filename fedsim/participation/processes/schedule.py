@@ -67,7 +67,7 @@ class Schedule(Participation):
     known_probabilities: tuple[Annotated[float, Ge(0), Le(1)], ...] | None = field(
         default=None, metadata=ADDED_LATER, repr=False
     )
-    """What a strategy with `probabilities: known` is told, with one entry per client. It does not change who takes
+    """What a strategy with `probabilities: known` reads, with one entry per client. It does not change who takes
     part. `fedsim explain` sets it for its shuffled schedules."""
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> ParticipationProcess:

@@ -85,9 +85,9 @@ class Trace(Participation):
     time_format: str | None = field(default=None, metadata=ADDED_LATER)
     """The format of dates, such as `"%d/%m/%Y %H:%M"`. It is needed only if they can be read in two ways."""
     between: Annotated[tuple[float | str, ...], Len(2, 2)] | None = field(default=None, metadata=ADDED_LATER)
-    """The stretch [FROM, TO] of the log to keep, in the file's unit or as ISO dates."""
+    """The period [FROM, TO] of the log to keep, in the file's unit or as ISO dates."""
     assign: Literal["names", "random"] | None = field(default=None, metadata=ADDED_LATER)
-    """By default, a device drives the client of its name. With `random`, each seed deals the devices to the clients."""
+    """By default, a client follows the device of its name. With `random`, it follows one that is chosen at random."""
     dropouts: bool = field(default=False, metadata=ADDED_LATER)
     """Whether a selected client replies only if it stays online for its simulated time under `devices`, or else for
     the whole round."""

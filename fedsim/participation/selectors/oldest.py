@@ -1,6 +1,6 @@
 """Select the clients that were selected longest ago. Those that were never selected come first.
 
-This needs no messages and no p_i, and moves places to rare clients. With everybody available, it is round robin.
+This needs no messages and no p_i, and favors rare clients. With everybody available, it is round robin.
 """
 
 from __future__ import annotations

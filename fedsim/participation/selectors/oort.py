@@ -74,7 +74,7 @@ class MeasureSquaredLosses(ClientHooks):
 
 @dataclass(frozen=True, kw_only=True)
 class Oort(Selector):
-    """Oort: select clients with high losses and short durations, and give the other places to untried clients."""
+    """Oort: select clients with high losses and short durations, and fill the cohort with untried clients."""
 
     needs = ("gradients",)
     reports = (SQUARED_LOSSES, EXAMPLES)
@@ -82,11 +82,11 @@ class Oort(Selector):
 
     how: Literal["oort"] = "oort"
     exploration: Annotated[float, Ge(0), Le(1)] = 0.9
-    """The initial share of the places for untried clients. It shrinks by 5 % a round, down to 0.2."""
+    """The initial share of the cohort for untried clients. It shrinks by 5 % a round, down to 0.2."""
     percentile: Annotated[float, Ge(0), Le(100)] = 10.0
     """The initial percentile of the durations above which a client's score is lowered. It applies under `devices`."""
     cutoff: Annotated[float, Ge(0), Le(1)] | None = 0.7
-    """Draw among the clients with at least this share of the best score that missed the places. With null, the best
+    """Draw among the clients with at least this share of the best score outside the cohort. With null, the best
     scores are taken without a draw."""
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:

@@ -18,7 +18,7 @@ from fedsim.participation.traces.replay import AvailabilityTraceProcess
 from fedsim.participation.traces.sessions import Sessions
 from fedsim.tabular.skipped_rows import warn_about_reading
 
-_REMEDY = "`assign: random` deals the devices to the clients"
+_REMEDY = "`assign: random` gives each client a device that is chosen at random"
 
 
 def match_devices(

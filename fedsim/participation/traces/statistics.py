@@ -81,7 +81,7 @@ def tabulate_log(numbers: dict[str, Any]) -> list[tuple[str, str]]:
             f"{numbers['devices_online']:,.1f} of {numbers['devices']:,} on average in that span{copies}",
         ),
         ("part used", f"{used} ({format_duration(numbers['used_s'])}{repeats})"),
-        ("stretch kept", f"{' to '.join(numbers['kept'])}, in which:"),
+        ("period kept", f"{' to '.join(numbers['kept'])}, in which:"),
     ]
     for title, key in ("clients' time online", "availability"), ("sessions", "session_s"), ("absences", "absence_s"):
         write = _format_share if key == "availability" else format_duration
