@@ -167,6 +167,7 @@ def compare(
     lanes: bool = True,
     verbose: bool = False,
     personalization: str | Iterable[str] | None = None,
+    metric: str | None = None,
     across: None = None,
     **overrides: Any,
 ) -> Comparison: ...
@@ -200,6 +201,7 @@ def compare(
     lanes: bool = True,
     verbose: bool = False,
     personalization: str | Iterable[str] | None = None,
+    metric: str | None = None,
     **overrides: Any,
 ) -> Comparison | ComparisonGrid:
     """Run several strategies with the same data and client availability, and compare them with tests paired by seed.
@@ -213,12 +215,13 @@ def compare(
     seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves. The default is the scenario's
         `seeds`, or 5.
     baseline : the strategy that the others are compared with. The default is the first.
-    target : a goal such as "test_accuracy=0.9". The comparison reports the rounds needed to reach it.
+    target : a goal such as "test_accuracy=0.9". target.csv has the cost of reaching it. The default is `stop.target`.
+    metric : the main metric. The default is the task's test score, or the score of personal or clustered models.
     last : final values are averaged over this many evaluations.
     tune : how to choose each strategy's settings on a validation split of the training data: a section `tune`, such
         as {"budget": 24}, or only its grid, such as {"client.lr": [0.01, 0.1]}. False turns the scenario's off.
     tune_seeds : the number of seeds per trial. The default is `tune.seeds`, or 2 without that section.
-    tune_metric : the metric to tune for. The default is accuracy if there is one, or the loss.
+    tune_metric : the metric to tune for. The default is the main metric.
     out : the folder for all results. The default is `runs/compare-NAME-HASH`.
     overwrite : whether to repeat the finished runs in `out`.
     parallel : the number of processes. The default is one per core.
@@ -265,6 +268,7 @@ def compare(
             seeds=choose_seeds(scenario, seeds),
             out=None if out is None else os.fspath(out),
             baseline=baseline,
+            metric=metric,
             target=None if target is None else parse_target_metric_value(target),
             last=last,
             tune=read_tuning_request(scenario, grid, tune_seeds, tune_metric),
@@ -370,6 +374,7 @@ def sweep(
     parallel: int | None = None,
     lanes: bool = True,
     overwrite: bool = False,
+    target: str | None = None,
     **overrides: Any,
 ) -> Sweep:
     """Run the grid of settings or the hyperparameter search that a scenario defines in its `sweep:` section.
@@ -378,7 +383,7 @@ def sweep(
     ----------
     source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
     out : the folder for all results. The default is `runs/sweep-NAME-HASH`.
-    parallel, lanes, overwrite : as in `compare`.
+    parallel, lanes, overwrite, target : as in `compare`.
     overrides : scenario values, as in `run`. Other processes cannot import an object that has no source file, such as a
         class defined in a notebook. With such an object, the runs execute one after another in this process.
 
@@ -398,12 +403,19 @@ def sweep(
         result.table
     """
     _reject_call_during_import()
+    from fedsim.study.compare import parse_target_metric_value
     from fedsim.study.sweep import sweep as run_all
 
     folder = None if out is None else os.fspath(out)
     with freeing_finished_runs():
         return run_all(
-            source, to_dotted_overrides(overrides), out=folder, parallel=parallel, lanes=lanes, overwrite=overwrite
+            source,
+            to_dotted_overrides(overrides),
+            out=folder,
+            parallel=parallel,
+            lanes=lanes,
+            overwrite=overwrite,
+            target=None if target is None else parse_target_metric_value(target),
         )
 
 

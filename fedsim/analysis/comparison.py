@@ -18,9 +18,10 @@ from fedsim.analysis.results.compared import (  # noqa: F401
     TargetMetricValue,
 )
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL
+from fedsim.analysis.results.target_costs import TargetCosts
 from fedsim.analysis.views.budgets import TrainingBudgetCurves, build_budget_curves
 from fedsim.analysis.views.chart import Chart, name_methods
-from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details
+from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details, select_main_panels
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.system.terminal import escape_control_characters
@@ -84,7 +85,11 @@ class Comparison(ComparisonStatistics):
         """Return a matplotlib figure of each strategy's learning curves and paired differences to the baseline."""
         from fedsim.analysis.render.layout import draw_screen_figure
 
-        return draw_screen_figure(self.name, name_methods(self.panels, self._results.methods))
+        return draw_screen_figure(self.name, name_methods(select_main_panels(self.panels), self._results.methods))
+
+    @cached_property
+    def _costs(self) -> TargetCosts | None:
+        return self.requested_target and TargetCosts({"": self._results}, self.requested_target)
 
     def __repr__(self) -> str:
         return (
@@ -142,6 +147,7 @@ class Comparison(ComparisonStatistics):
             "level": CONFIDENCE_LEVEL,
             "difference_level": self.difference_level,
             "last": self.last,
+            "main_metric": self._main and self._main.name,
         }
         target = None if self.target is None else asdict(self.target)
         tuning = {} if self.tuning is None else {"tuning": self.tuning.as_json()}

@@ -15,12 +15,20 @@ from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.methods import add_setting
+from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults
-from fedsim.analysis.views.chart import name_methods
-from fedsim.analysis.views.comparison import build_answer, build_details, build_paper_frame, build_paper_table
+from fedsim.analysis.views.chart import drop_notes, name_methods
+from fedsim.analysis.views.comparison import (
+    build_answer,
+    build_details,
+    build_paper_frame,
+    build_paper_table,
+    select_main_panels,
+)
 from fedsim.analysis.views.table import split_columns
 from fedsim.analysis.views.tuning import build_trials_table, chart_trials
 from fedsim.metrics.event_json import to_json_types
+from fedsim.run_folder.discovery import is_study
 from fedsim.system.files import atomic_write
 
 CSV_FILE = "comparison.csv"
@@ -65,12 +73,16 @@ def write_comparison_files(comparison: Comparison) -> None:
     panels = name_methods(comparison.panels, comparison._results.methods)
     sections = [*map(HtmlReportSection.from_table, [build_answer(comparison), *build_details(comparison)])]
     sections[0] = replace(sections[0], leads=True)
+    # The costs of a setting are in the files of its whole study.
+    if is_study(str(comparison.folder)):
+        sections[1:1] = write_target_files(comparison.folder, title, comparison._costs)
     sections += write_tuning_report(comparison.folder, {"": comparison})
-    write_files(
-        comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: render_panels_png(title, panels)}
-    )
-    if panels:
-        atomic_write(comparison.folder / PDF_FILE, figures.render_vector_figure(title, panels, "pdf"))
+    shown = select_main_panels(panels)
+    picture = render_panels_png(title, drop_notes(shown))
+    write_files(comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: picture})
+    if shown:
+        atomic_write(comparison.folder / PDF_FILE, figures.render_vector_figure(title, shown, "pdf"))
+        figures.write_caption(comparison.folder / PDF_FILE, shown)
 
 
 def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> list[HtmlReportSection]:

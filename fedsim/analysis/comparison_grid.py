@@ -15,8 +15,10 @@ from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
 from fedsim.analysis.render.text import render_text
 from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
-from fedsim.analysis.results.run_set import RunSet, is_fraction
+from fedsim.analysis.results.run_set import METHOD, RunSet, is_fraction
 from fedsim.analysis.results.run_sources import read_run_folders
+from fedsim.analysis.results.target_costs import TargetCosts
+from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import tabulate, to_frame
 from fedsim.core import ScenarioError
@@ -91,9 +93,12 @@ class ComparisonGrid:
 
     @cached_property
     def _metric(self) -> str:
-        """The metric that the settings' own tables show first."""
-        first = (measure.metric for comparison in self.comparisons.values() for measure in comparison.measures)
-        return next(first, None) or self._runs.find_main_metric("--metric")
+        return self._runs.find_main_metric("--metric")
+
+    @cached_property
+    def _costs(self) -> TargetCosts | None:
+        target = next(iter(self.comparisons.values())).requested_target
+        return target and TargetCosts({setting: one._results for setting, one in self.comparisons.items()}, target)
 
     @cached_property
     def _main_table(self) -> MainTable:
@@ -111,6 +116,7 @@ class ComparisonGrid:
 
 def write_grid_files(grid: ComparisonGrid) -> None:
     """Write a study's main table and figure into its folder."""
+    write_target_files(grid.folder, grid.name, grid._costs)
     try:
         table = grid._main_table
     except ScenarioError as error:  # Every run has failed, which the command reports.
@@ -127,6 +133,10 @@ def format_grid_as_text(grid: ComparisonGrid, width: int | None = None) -> str:
         table = tabulate(grid._main_table)
     except ScenarioError:
         return ""
-    # Many settings need more room, and their numbers must not wrap.
-    body = render_text(replace(table, title="", notes=(), appendix=None)).splitlines()
-    return render_text(table, width and max(width, *(len(line) + 2 for line in body))) + "\n"
+    # Numbers must not wrap, so the settings move to the rows if they need more room, and then the methods too.
+    keys = grid._main_table.column_keys
+    for rows, columns in ((keys, [METHOD]), ([*keys, METHOD], [])):
+        body = render_text(replace(table, title="", notes=(), appendix=None)).splitlines()
+        if width and max(map(len, body)) + 2 > width:
+            table = tabulate(build_table(grid._runs, replace(grid._main_table.options, rows=rows, columns=columns)))
+    return render_text(table, width) + "\n"

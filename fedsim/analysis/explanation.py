@@ -27,12 +27,10 @@ from fedsim.analysis.results.paired_statistics import (
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.chart import ForestPlot
-from fedsim.analysis.views.comparison import find_score
 from fedsim.analysis.views.table import Table, build_final_values_caption
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.contracts import Vector
 from fedsim.core.wording import count_noun
-from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
 
 if TYPE_CHECKING:
@@ -233,19 +231,11 @@ def collect_explanation(
     """Score the runs by a metric, or by default by the task's."""
     actual = [by_schedule[ACTUAL] for by_schedule in comparisons.values()]
     named = (measure for comparison in actual for measure in comparison.measures if measure.metric == metric)
-    measure = next(named if metric else filter(None, map(_find_task_metric, actual)), None)
+    measure = next(named if metric else filter(None, (one._main for one in actual)), None)
     if measure is None:
         # Every run has failed.
         measure = ComparisonMetric(metric or "test_loss", metric or "test_loss")
     return Explanation(name, folder, actual[0].seeds, comparisons, measure)
-
-
-def _find_task_metric(comparison: Comparison) -> ComparisonMetric | None:
-    """Return the global model's score, unless a method trains personal models instead."""
-    is_personal = any(run.get_value("personal") for run in comparison._results.runs.runs)
-    scores = (one for one in comparison.measures if one.metric.startswith("test_") or one.metric in MAIN_METRICS)
-    ranked = (one for one in scores if one.better_direction and not is_personal)
-    return next(ranked, None) or find_score(comparison)
 
 
 def write_explanation_files(explanation: Explanation) -> None:

@@ -19,7 +19,7 @@ from fedsim.analysis.results.main_table import MainTable, TableOptions, build_ta
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs, read_run_folders
 from fedsim.analysis.run_result import RunResult
-from fedsim.analysis.views.chart import MetricSubplot
+from fedsim.analysis.views.chart import MetricSubplot, drop_notes
 from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import tabulate, to_flat_frame, to_frame
 from fedsim.core import ScenarioError
@@ -156,11 +156,11 @@ def figure(
     x, y, panels, band, smooth, percent, xlim, ylim, title, xlabel, ylabel, width : as in the `figure:` section,
         which gives the defaults if `runs` is a scenario file.
     last : another name for `smooth`. A table and a figure with the same `last` show the same final values.
-    out : a file to write, whose name ends in .pdf, .svg, .png or .html.
+    out : a file to write, whose name ends in .pdf, .svg, .png or .html. Its notes go to NAME.caption.txt.
 
     Returns
     -------
-    The Matplotlib figure. It is not registered with pyplot.
+    The Matplotlib figure. It is not registered with pyplot. Its `get_label()` returns the caption.
 
     Raises
     ------
@@ -183,6 +183,7 @@ def figure(
     with open_figure(runs, where, store, {**options, **labels, "xlim": xlim, "ylim": ylim}) as curves:
         if out is not None and kind is not None:
             atomic_write(Path(out), render_figure(curves, kind))
+            figures.write_caption(Path(out), curves.panels)
         if curves.excluded_runs_note:
             log.warning("excluded runs: %s", curves.excluded_runs_note)
         return draw_figure(curves)
@@ -235,7 +236,7 @@ def render_figure(curves: MetricCurvesFigure, kind: FigureFormat, only: MetricSu
     config = curves.config
     panels = curves.panels if only is None else [only]
     if kind == "png":
-        return figures.render_panels_png(curves.title, panels)
+        return figures.render_panels_png(curves.title, drop_notes(panels))
     if kind != "html":
         return figures.render_vector_figure(curves.title, panels, kind, config.width, config.title)
     given = [f"--{name}" for name in ("xlim", "ylim", "ylabel") if getattr(config, name) is not None]
@@ -257,7 +258,9 @@ def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) 
     """Plot the metric curves of a comparison or sweep to figure.pdf. Log a warning if no run has a requested metric."""
     rows = tuple(read_run_folders(run.folder for run in runs))
     try:
-        atomic_write(folder / FIGURE_FILE, render_figure(MetricCurvesFigure(None, rows, config), "pdf"))
+        curves = MetricCurvesFigure(None, rows, config)
+        atomic_write(folder / FIGURE_FILE, render_figure(curves, "pdf"))
+        figures.write_caption(folder / FIGURE_FILE, curves.panels)
     except ScenarioError as error:  # Training has finished, so this should not fail the command.
         log.warning("%s was not written: %s", FIGURE_FILE, error)
 

@@ -60,10 +60,8 @@ class Report:
     @cached_property
     def reported_metrics(self) -> list[tuple[str, str]]:
         """The name and the title of each metric in the report, the main one first."""
-        metrics = self.results.list_table_metrics()
-        if {"distance", "test_loss"} <= {*metrics}:  # A known optimum says more than the loss.
-            metrics.remove("distance")
-            metrics.insert(metrics.index("test_loss"), "distance")
+        metrics = self.results.list_table_metrics([*filter(None, [self.results.runs.main_metric])])
+        metrics.sort(key=lambda metric: metric != self.results.runs.main_metric)
         return [(metric, self.results.get_title(metric)) for metric in metrics]
 
     @cached_property

@@ -8,6 +8,7 @@ from math import nan
 from pathlib import Path
 from typing import Any
 
+from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.validity import is_measured
 
@@ -57,11 +58,8 @@ class RunResult:
         """The run's most important final metrics, such as test accuracy and loss, for a one-line summary."""
         # Fine-tuning (`evaluate.personal_epochs`) leaves the global model unchanged, so its result is shown too.
         fine_tuned = (name for name in self.final if name.startswith("personal_") and name.endswith("_mean"))
-        names = (
-            (*MAIN_METRICS, *fine_tuned)
-            if self.main_personalization_metric is None
-            else (self.main_personalization_metric,)
-        )
+        main = choose_main_metric([self.summary]) or ""
+        names = [main] if main == self.main_personalization_metric else [main, *MAIN_METRICS, *fine_tuned]
         return {
             name: float(self.final[name]) for name in names if name in self.final and is_measured(name, self.summary)
         }

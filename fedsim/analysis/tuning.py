@@ -7,7 +7,7 @@ that was tried first. A race names its choice, which comes first even if another
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
@@ -281,13 +281,15 @@ def describe_verdict(tuning: GridSearchResults, label: str) -> str:
     return name_open_keys(tuning.find_open_keys(label)) if verdict == BUDGET_SPENT else verdict
 
 
-def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str]) -> list[str]:
+def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str], without: Container[str] = ()) -> list[str]:
     """Return the `summary_lines`, with the methods' `names` in place of their labels."""
     lines = []
     for label, point in tuning.best_settings_by_method.items():
+        if label in without:
+            continue
         remark = tuning.describe_candidate_selection(point).removeprefix("picked").lstrip(";, ")
         lines.append(f"picked for {names.get(label, label)}: {point.settings_text}" + (remark and f" ({remark})"))
-    skipped = tuning.skip_reasons.items()
+    skipped = [(option, reason) for option, reason in tuning.skip_reasons.items() if option[0] not in without]
     return lines + [f"{key} not tuned for {names.get(label, label)}: {reason}" for (label, key), reason in skipped]
 
 

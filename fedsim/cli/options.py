@@ -40,6 +40,13 @@ ComparedSeedsOption = Annotated[
     str | None,
     typer.Option(metavar="N|LIST", help="A number of seeds, or a list: 1,4,7. Default: the scenario's `seeds`, or 5."),
 ]
+TargetOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="METRIC=VALUE",
+        help="Report the cost of reaching a target, e.g. test_accuracy=0.9; default `stop.target`.",
+    ),
+]
 ParallelOption = Annotated[
     int | None, typer.Option(min=1, metavar="K", help="The number of worker processes. Default: one per core.")
 ]

@@ -244,6 +244,9 @@ class Behaviors:
     keeps_named_rates: bool = since("0.7", "A rate that a named setting gives is not tuned.")
     offers_balance: bool = since("0.8", "Gossip has the option `balance`, and a `cutoff` that tuning can vary.")
     skips_idle_options: bool = since("0.9", "An option that has no effect on a method is not tuned for it.")
+    tunes_by_main_metric: bool = since(
+        "0.10", "Tuning scores the metric that the study's tables show, which gossip does not change."
+    )
     tunes_by_own_metric: bool = since(
         "0.7", "A method that does not report the study's metric is tuned by one of its own."
     )

@@ -29,6 +29,7 @@ from fedsim.service import dashboard_live_updates, pages, run_comparison, run_gr
 from fedsim.service.errors import API_ERRORS, NOT_FOUND_ERROR, declare_error_responses_as_json
 from fedsim.service.run_groups import MAX_COMPARED_RUNS
 from fedsim.service.run_index import RunIndex
+from fedsim.service.target import build_target_page
 from fedsim.service.trials import Trials
 from fedsim.store import queries
 from fedsim.store.database import Store
@@ -191,6 +192,19 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
         return JSONResponse(
             run_comparison.build_comparison_data(store, ids, _remove_nul_characters(metric) or "", x, points, band)
         )
+
+    @router.get("/target", responses=NOT_FOUND_ERROR)
+    def target_costs(
+        run: Annotated[
+            list[str], Query(min_length=1, max_length=MAX_COMPARED_RUNS, description="Run ids; repeat for each")
+        ],
+        target: Annotated[Name, Query(description="Such as test_accuracy=0.9; default the study's")] = "",
+    ) -> dict[str, Any]:
+        """Tabulate and plot the median rounds, simulated time and bytes until a target, by setting and method."""
+        try:
+            return build_target_page(*state.find_compared(run), target)
+        except ScenarioError as error:
+            raise HTTPException(400, str(error)) from error
 
     @router.get("/table", responses=NOT_FOUND_ERROR)
     def main_table(

@@ -65,7 +65,8 @@ def build_compare_page(
         planned.sort(key=lambda run: not (run.entry and run.entry.is_baseline))
         results = read_results(store, [run.row.run for run in planned])
     ranked = select_metrics(runs.metrics, "table", runs.define) or runs.metrics
-    ranked.sort(key=lambda name: not all(run.choose_metric(name) for run in runs.runs))
+    if runs.main_metric is not None:
+        ranked = [runs.main_metric]
     metrics = [name for name in dict.fromkeys(metrics) if name in runs.metrics] or ranked[:1]
     drawing = replace(drawing, band=resolve_band(results, drawing.band), fits_band=drawing.band == "auto")
     lines: dict[str, list[Any]] = {}

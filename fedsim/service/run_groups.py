@@ -29,6 +29,7 @@ from fedsim.analysis.results.run_set import (
     RunSet,
     format_key_value,
     list_axes,
+    note_training_examples,
     shorten_key,
     sort_naturally,
 )
@@ -290,6 +291,9 @@ class RunList:
         if newest is not None:
             recorded = queries.list_metric_names(self._store, newest.row.run)
             names.sort(key=lambda name: newest.choose_metric(name) not in recorded)
+            study = (run for run in self._sample.runs if self._studies[run] == self._studies[newest])
+            main = RunSet.from_runs(self._store, study if self._studies[newest] else [newest]).main_metric
+            names = [*dict.fromkeys(filter(None, (main, *names)))]
         return names
 
     @cached_property
@@ -351,6 +355,7 @@ class RunList:
             elif metric != column:
                 declaration = self._define(metric)
                 title = get_display_name(metric, declaration)
+                title += note_training_examples(metric, self._sample.runs)
                 titles.append(f"{title}, mean over rounds" if is_estimate(declaration) else title)
                 cells = self._summarize(page, metric)
             else:

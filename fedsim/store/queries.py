@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -13,6 +14,7 @@ from sqlalchemy import Column, Row, bindparam, exists, func, literal, select, tr
 from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.metrics.event_json import to_json_types
+from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.store import schema
 from fedsim.store.database import Store
@@ -191,15 +193,17 @@ def read_metric_means_over_rounds(store: Store, run: str, metrics: Sequence[str]
 
 
 def choose_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
-    """Return the metric that the dashboard's list of runs shows for each run: accuracy, or else another main metric."""
+    """Return the metric that the dashboard's list of runs shows for each run."""
     run_ids = list(runs)
     names = ("personal_accuracy_mean", *MAIN_METRICS)
     has_metric = [
         exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
     ]
     with store.read_connection() as connection:
-        rows = connection.execute(select(RUNS.run, *has_metric).where(RUNS.run.in_(run_ids))).all()
-    main_metrics = {row[0]: next((name for name, has in zip(names, row[1:], strict=True) if has), None) for row in rows}
+        rows = connection.execute(select(RUNS.run, RUNS.summary, *has_metric).where(RUNS.run.in_(run_ids))).all()
+    main_metrics = {
+        run: choose_main_metric([json.loads(summary or "{}")], [*compress(names, has)]) for run, summary, *has in rows
+    }
     return {run: name for run, name in main_metrics.items() if name is not None}
 
 

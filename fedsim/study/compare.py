@@ -23,11 +23,11 @@ from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, summarize_tuning
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import Behaviors
+from fedsim.core.behaviors import FORMATS, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.wording import count_noun
-from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
+from fedsim.metrics.doubts import is_held_out_score
 from fedsim.models.lora import find_lora
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
@@ -49,7 +49,12 @@ from fedsim.study.run_execution import (
 from fedsim.study.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.runner import StudyRunner
 from fedsim.study.search.held_out import SplitFixer
-from fedsim.study.search.optimized_metric import check_metric_is_reported, keep_budgets, warn_if_not_measured
+from fedsim.study.search.optimized_metric import (
+    check_metric_is_reported,
+    check_ranked_metric,
+    keep_budgets,
+    warn_if_not_measured,
+)
 from fedsim.study.search.stored_tuning import continue_as, find_earlier_release, note_tuning
 from fedsim.study.search.tuning import TuningGrid, build_tuning_grid, free_default_options
 from fedsim.study.search.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
@@ -115,6 +120,7 @@ def compare(
     out: str | Path | None = None,
     baseline: str | None = None,
     target: TargetMetricValue | None = None,
+    metric: str | None = None,
     last: int = 1,
     extra_metrics: Sequence[str] = (),
     tune: HyperparameterTuningOptions | None = None,
@@ -136,7 +142,8 @@ def compare(
     seeds : the number of seeds, counted up from the scenario's seed, or a list. The default is its `seeds`, or 5.
     out : the output folder. The default is under `runs/`.
     baseline : the label of the strategy that the others are compared with. The default is the first.
-    target : a metric value, for reporting how long each strategy takes to reach it.
+    target : a metric value, for reporting what it costs each strategy to reach it. The default is `stop.target`.
+    metric : the main metric. Tuning follows it if it is a score on held-out data, and `tune` names no other.
     last : the number of final evaluations to average.
     extra_metrics : metrics to report in addition to the usual ones.
     tune : hyperparameters to tune first, on held-out training data and separate seeds. The default is the scenario's
@@ -167,7 +174,12 @@ def compare(
         log.warning("card.tune: is ignored by `fedsim compare`; move it to a section `tune`, or use `fedsim reproduce`")
     compared_seeds = choose_seeds(scenario, seeds)
     signals = signals or get_stop_signals()
-    with open_comparison(scenario, "compare", compared_seeds, out, tune, baseline, target) as (study, folder):
+    target = target or get_stop_target(scenario)
+    if metric is not None:
+        extra_metrics = (*extra_metrics, metric)
+        if tune is not None and tune.metric is None and (is_held_out_score(metric) or metric == "distance"):
+            tune = replace(tune, metric=metric)
+    with open_comparison(scenario, "compare", compared_seeds, out, tune, baseline, target, metric) as (study, folder):
         runner = StudyRunner(
             folder,
             parallel,
@@ -191,13 +203,19 @@ def open_comparison(
     tune: HyperparameterTuningOptions | None,
     baseline: str | None = None,
     target: TargetMetricValue | None = None,
+    metric: str | None = None,
 ) -> Iterator[tuple[ComparisonPlan, Path]]:
     """Plan a comparison and lock its folder, whose default name begins with the `command`."""
     prefix = f"{command}-{slugify(scenario.name)}"
 
     @cache
     def plan(release: str | None) -> ComparisonPlan:
-        return plan_comparison(scenario, seeds, baseline, target, tune and continue_as(tune, release), loads_data=True)
+        request = tune and continue_as(tune, release)
+        return replace(plan_comparison(scenario, seeds, baseline, target, request, loads_data=True), metric=metric)
+
+    if metric is not None:
+        untuned = plan_comparison(scenario, seeds[:1], baseline, None, None)
+        check_ranked_metric("--metric", metric, [run.scenario for run in untuned.list_runs()])
 
     runs = plan(None if tune is None else _find_release(out, prefix, plan)).list_runs()
     warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
@@ -221,7 +239,7 @@ def _find_release(out: str | Path | None, prefix: str, plan: Callable[[str], Com
                 trials = [run for run in plan(release).list_runs() if run.trial is not None]
                 if trials and find_study_from_older_release([folder], trials, adds_runs=True):
                     releases.append(release)
-    return max(releases, default=None)
+    return max(releases, key=FORMATS.__getitem__, default=None)
 
 
 @dataclass(frozen=True)
@@ -233,6 +251,7 @@ class ComparisonPlan:
     parts: list[_SettingPlan]
     baseline: str
     target: TargetMetricValue | None
+    metric: str | None = None
 
     def list_runs(self) -> list[PlannedRun]:
         """Return the compared runs, which tuning may still change, and then the first trials."""
@@ -332,7 +351,7 @@ def _run_seeds(
                 for part in parts:
                     _validate_scenarios_with_data(validator, study.seeds[0], part.scenarios, part.input_hashes)
         folders[:] = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
-        styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), study.baseline))
+        styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), study))
         for index, result in finished.items():
             record(index, result)
 
@@ -362,6 +381,7 @@ def _run_seeds(
             part.tuning,
             part.names,
             styles,
+            _requested_metric=study.metric,
         )
     # Only the finished runs show whether their participants differed.
     notes = [comparisons[part.setting.label].difference_notes.get(label, "") for part, label, _ in plan]
@@ -407,7 +427,10 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
         part.scenarios |= best
         outcomes = (trial.outcome for trial in progress.trials if trial.run.entry not in part.tuning.metrics)
         warn_if_not_measured(progress.grid.request.name_option("metric"), progress.metric, outcomes)
-        for line in summarize_tuning(part.tuning, part.names):
+        # What a card's records chose is no news, and is in its tables.
+        tried = {trial.run.entry for trial in progress.trials if trial.outcome.curves is None}
+        recorded = {trial.run.entry for trial in progress.trials} - tried
+        for line in summarize_tuning(part.tuning, part.names, without=recorded):
             runner.report(f"{part.setting.name}: {line}" if part.setting.name else line)
 
 
@@ -430,10 +453,6 @@ def _plan_setting(
         )
     entries = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     scenarios = _build_compared_scenarios(scenario, entries)
-    if target is not None:
-        problem = explain_unrankable_metric(target.metric) or check_target_in_metric_range(target.metric, target.value)
-        if problem is not None:
-            raise ScenarioError(f"--target: {problem}")
     grid = None
     if tune is not None:
         behaviors = Behaviors.of_release(tune.release)
@@ -450,7 +469,7 @@ def _plan_setting(
         scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
     input_hashes = {label: hash_input_files(run) for label, run in scenarios.items()}
     if target is not None:
-        check_metric_is_reported("--target", target.metric, scenarios.values())
+        check_ranked_metric("--target", target.metric, scenarios.values(), target.value)
     if grid is not None and grid.request.metric is not None:
         trials = (point.tuning_scenario for point in grid.points)
         check_metric_is_reported(grid.request.name_option("metric"), grid.request.metric, trials)
@@ -464,11 +483,12 @@ def _name_setting_folder(setting: Setting) -> str:
 
 
 def _record_plan(
-    study: Path, runs: Mapping[Path, tuple[_SettingPlan, str, PlannedRun]], baseline: str
+    study: Path, runs: Mapping[Path, tuple[_SettingPlan, str, PlannedRun]], plan: ComparisonPlan
 ) -> dict[str, int]:
     """Write the study's plan, and return the methods' curve styles. Those of earlier calls stay as they are."""
     earlier = {entry.method: entry.style for entry in read_plan(study).values()}
     styles = assign_styles((part.names[label] for part, label, _ in runs.values()), earlier)
+    target = "" if plan.target is None else f"{plan.target.metric}={plan.target.value}"
     entries = {}
     prepared: dict[tuple[str, str], Preparation] = {}
     for folder, (part, label, run) in runs.items():
@@ -476,8 +496,8 @@ def _record_plan(
         place = (label, part.setting.label)
         if place not in prepared:
             prepared[place] = describe_preparation(label, run.scenario.strategy, part.tuning)
-        entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == baseline)
-        entries[folder.name] = replace(entry, preparation=prepared[place])
+        entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == plan.baseline)
+        entries[folder.name] = replace(entry, metric=plan.metric or "", target=target, preparation=prepared[place])
     write_plan(study, entries)
     return styles
 
@@ -505,6 +525,14 @@ def write_results(
     if scenario.figure is not None:
         write_study_figure(folder, [entry.outcome for entry in comparisons[""].entries], scenario.figure)
     return comparisons[""]
+
+
+def get_stop_target(scenario: Scenario) -> TargetMetricValue | None:
+    """Return the target of a scenario's section `stop`, if it has one."""
+    stop = scenario.stop
+    if stop is None or stop.metric is None or stop.target is None:
+        return None
+    return TargetMetricValue(stop.metric, stop.target)
 
 
 def parse_target_metric_value(text: str) -> TargetMetricValue:

@@ -6,7 +6,8 @@ import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import product
 from math import nan
 from pathlib import Path
@@ -14,23 +15,31 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.publish import write_study_figure
 from fedsim.analysis.render.text import render_csv
+from fedsim.analysis.results.compared import TargetMetricValue
+from fedsim.analysis.results.facts import Settings
 from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.run_sources import read_run_folders
+from fedsim.analysis.results.target_costs import TargetCosts, describe_groups
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
+from fedsim.scenario.paper_names import find_method_parts, format_method_name
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.study.client_weights import note_equal_client_weights
+from fedsim.study.compare import get_stop_target
 from fedsim.study.run_execution import (
     JobsByIndex,
     PlannedRun,
     lock_study_folder,
 )
 from fedsim.study.runner import StudyRunner
-from fedsim.study.search.optimized_metric import warn_if_not_measured
+from fedsim.study.search.optimized_metric import check_ranked_metric, warn_if_not_measured
 from fedsim.study.search.trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.strategy_lists import load_scenario_with_strategies
 from fedsim.system.files import atomic_write
@@ -82,6 +91,27 @@ class Sweep:
     folder: Path
     points: tuple[SweepRun, ...]
     scorer: SearchTrialScorer | None = None
+    _target: TargetMetricValue | None = field(default=None, kw_only=True)
+
+    @cached_property
+    def _settings(self) -> Settings:
+        rows = zip(read_run_folders(point.folder for point in self.points), self.points, strict=True)
+        # A run that failed at its start has not recorded its seed.
+        runs = RunSet(None, [replace(row, seed=point.scenario.seed) for row, point in rows])
+        names: dict[str, str] = {}
+        groups: dict[str, dict[str, list[RecordedRun]]] = {}
+        for point, run in zip(self.points, runs.runs, strict=True):
+            values = {key: value for key, value in point.values.items() if key != "seed"}
+            text = format_settings(values)
+            # Different values can have the same short text.
+            setting = names.setdefault(repr(values), f"{text} #{len(names) + 1}" if text in groups else text)
+            method = format_method_name(find_method_parts(point.scenario), without=values)
+            groups.setdefault(setting, {}).setdefault(method, []).append(run)
+        return describe_groups(runs, groups)
+
+    @cached_property
+    def _costs(self) -> TargetCosts | None:
+        return self._target and TargetCosts(self._settings, self._target)
 
     @property
     def failed(self) -> list[SweepRun]:
@@ -180,11 +210,12 @@ def sweep(
     signals: StopSignals | None = None,
     on_result: Callable[[SweepRun], None] | None = None,
     on_progress: Callable[[str], None] | None = None,
+    target: TargetMetricValue | None = None,
 ) -> Sweep:
     """Run every combination of a scenario's `sweep:` values, or the trials of its search.
 
     A failed run does not stop the others. Finished runs in `out` are reused and interrupted ones are resumed, unless
-    `overwrite` is set. The other keyword arguments are execution options, as in `compare`.
+    `overwrite` is set. The other keyword arguments are as in `compare`.
 
     Raises
     ------
@@ -207,6 +238,8 @@ def sweep(
         filled = replace(search, options=replace(search.options, trials=search.options.batch))
         naming = next(generate_trials(scenario, filled, SearchTrialScorer(search.options.metric)))
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
+    if target is not None:
+        check_ranked_metric("--target", target.metric, [run.scenario for run in plan], target.value)
     first = None if search is None else plan
     points: list[SweepRun] = []
     with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan, initial_runs=first) as folder:
@@ -217,13 +250,14 @@ def sweep(
                 while True:
                     batch = batches.send(_execute_batch_of_runs(batch, runner, points, on_result))
         finally:
-            result = Sweep(folder, tuple(points), scorer)
+            result = Sweep(folder, tuple(points), scorer, _target=target or get_stop_target(scenario))
             atomic_write(folder / CSV_FILE, render_csv(result.table).encode())
         outcomes = ((point.scenario, point.outcome) for point in points if point.outcome is not None)
         note_equal_client_weights(scenario, outcomes, on_progress)
         ended = [point.outcome for point in points if point.outcome is not None]
         if scorer is not None and scorer.metric is not None:
             warn_if_not_measured("sweep.metric", scorer.metric, ended)
+        write_target_files(folder, scenario.name, result._costs)
         if scenario.figure is not None:
             write_study_figure(folder, ended, scenario.figure)
     return result

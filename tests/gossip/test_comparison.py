@@ -41,7 +41,7 @@ def test_tables_name_the_entry_whose_clients_are_isolated(tmp_path, monkeypatch,
     assert main(["compare", "s.yaml", "--seeds", "1", "--parallel", "1", "--out", "out"]) == 0
     for text in (capsys.readouterr().out, (tmp_path / "out/table.md").read_text()):
         words = " ".join(text.split())
-        assert "ring: 100%" in words
+        assert "ring: strategy.topology: on average, 100%" in words
         assert words.count("received no model") == 1
 
 
@@ -53,8 +53,7 @@ def test_figure_explains_a_gap_of_zero(x, is_zero, run):
     for lr in (0.1, 0.2):
         run(scenario, {"client.lr": lr})
     figure = fedsim.figure("fedsim.db", x=x, y="spectral_gap")
-    words = " ".join(word for text in figure.texts for word in text.get_text().split())
-    assert (ZERO_GAP in words.lower()) == is_zero
+    assert (ZERO_GAP in figure.get_label().lower()) == is_zero
 
 
 @pytest.mark.slow

@@ -237,7 +237,7 @@ def test_a_method_has_one_legend_entry_and_one_style(study):
     assert styles[0] == styles[1]
     assert len({color for color, _ in styles[0]}) == 3
     assert figure.axes[0].get_shared_y_axes().joined(*figure.axes)
-    assert any("range" in text.get_text() for text in figure.texts)
+    assert "range" in figure.get_label()
     (line,) = fedsim.figure(study, x=ALPHA, where={"strategy": "scaffold"}, percent=True).axes[0].lines
     assert (line.get_color(), line.get_linestyle()) == styles[0][2]
     assert line.get_xydata() == pytest.approx(np.array([[0.1, 62], [1, 84]]))

@@ -66,7 +66,7 @@ def test_personal_models_that_stand_in_are_marked():
     for metric in ("test_accuracy", "client_accuracy_mean", "personal_accuracy_mean"):
         is_stand_in = not metric.startswith("personal")
         assert ("†" in fedsim.table(run.folder, metric=metric, format="text")) == is_stand_in
-        assert ("FedPer: personal" in fedsim.figure(run.folder, y=metric).texts[0].get_text()) == is_stand_in
+        assert ("FedPer: personal" in fedsim.figure(run.folder, y=metric).get_label()) == is_stand_in
 
 
 def test_a_target_is_not_counted_as_missed():

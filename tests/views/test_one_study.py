@@ -83,7 +83,7 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
     assert len({*colors}) == 5
     assert [text.get_text() for text in figure.legends[0].texts] == NAMES
     assert [line.get_ydata()[-1] for line in figure.axes[0].lines] == pytest.approx(means)
-    assert "band: range" in figure.texts[0].get_text()
+    assert "band: range" in (out.parent / "figure.caption.txt").read_text()
 
     page.set_content((out / "comparison.html").read_text())
     answer = page.locator("section").first

@@ -242,6 +242,8 @@ def _draw_plot(axes: Axes, panel: Plot, letters: int) -> None:
                 draw = axes.axvline if mark.axis == "x" else axes.axhline
                 legend[mark.label] = draw(mark.value, color=TEXT_COLOR, lw=1.1, ls=":")
     axes.margins(x=0.02)
+    if named := [mark for mark in panel.marks if isinstance(mark, Line) and mark.texts]:
+        _name_points(axes, named)
     axes.grid(axis="x" if panel.y.ticks else "y", color=GRID_COLOR, lw=0.8)
     legend.pop("", None)
     if legend:
@@ -249,6 +251,24 @@ def _draw_plot(axes: Axes, panel: Plot, letters: int) -> None:
         gaps: dict[str, Any] = {"borderpad": 0.2, "labelspacing": 0.3, "columnspacing": 1.2, "handlelength": 1.4}
         axes.legend([*legend.values()], [*legend], loc=(0, 1.01), ncols=columns, fontsize=8.5, **gaps)
         axes.set_title(axes.get_title("left"), pad=10 + 12 * ceil(len(legend) / columns))
+
+
+def _name_points(axes: Axes, lines: Sequence[Line]) -> None:
+    """Write each point's name beside it, unless it would cover another name on all four sides."""
+    axes.margins(0.12)
+    axes.autoscale_view()
+    written: list[Any] = []
+    for line in lines:
+        for x, y, text in zip(np.ravel(line.x), np.ravel(line.y), line.texts, strict=True):
+            for dx, dy in ((4, 3), (4, -9), (-4, 3), (-4, -9)):
+                side = "left" if dx > 0 else "right"
+                label = axes.annotate(text, (x, y), (dx, dy), textcoords="offset points", ha=side, fontsize=7)
+                box = label.get_window_extent()
+                if not box.count_overlaps(written):
+                    label.set_color(get_line_style(line.style or 0)["color"])
+                    written.append(box)
+                    break
+                label.remove()
 
 
 def _draw_line(axes: Axes, line: Line) -> Artist:

@@ -15,8 +15,10 @@ from fedsim.analysis.views.chart import (
     Bars,
     Diagram,
     HeatMap,
+    Line,
     MetricSubplot,
     Picture,
+    Plot,
     collect_styles,
     describe_panel_bands,
 )
@@ -67,6 +69,13 @@ def render_chart(chart: Picture | Bars, points: int) -> dict[str, Any]:
         case _:
             raise TypeError(f"the dashboard draws no {type(chart).__name__}")
     return {"title": chart.title, "caption": "; ".join(chart.notes)} | content
+
+
+def render_scatter(plot: Plot) -> dict[str, Any]:
+    """Return a plot of named points."""
+    series = [asdict(mark) for mark in plot.marks if isinstance(mark, Line)]
+    axes = {"x": plot.x.label, "y": plot.y.label, "log": plot.y.is_log, "log_x": plot.x.is_log}
+    return {"kind": "scatter", "title": plot.title, "caption": "median over seeds", "series": series} | axes
 
 
 def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import io
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 
 from fedsim.analysis.render.text import render_text
-from fedsim.analysis.views.chart import Chart, Picture
+from fedsim.analysis.views.chart import Chart, Picture, format_caption
 from fedsim.analysis.views.table import Table
+from fedsim.system.files import atomic_write
+from fedsim.system.terminal import escape_control_characters
 
 LINE_HEIGHT = 0.19
 """Of a table in a picture, in inches."""
@@ -29,6 +32,12 @@ def render_vector_figure(
     from fedsim.analysis.render.layout import PAPER_STYLE, draw_paper_figure, save_figure
 
     return save_figure(draw_paper_figure(panels, width, heading), kind, title, PAPER_STYLE)
+
+
+def write_caption(figure: Path, panels: Sequence[Chart]) -> None:
+    """Write the caption of `NAME.pdf` to `NAME.caption.txt`. An HTML page holds its own."""
+    if figure.suffix.lower() != ".html":
+        atomic_write(figure.with_suffix(".caption.txt"), escape_control_characters(format_caption(panels)).encode())
 
 
 def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: float) -> bytes:

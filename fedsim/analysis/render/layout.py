@@ -28,6 +28,7 @@ from fedsim.analysis.views.chart import (
     Plot,
     collect_styles,
     describe_panel_bands,
+    format_caption,
 )
 from fedsim.metrics.registry import get_display_name
 from fedsim.system.terminal import escape_control_characters
@@ -94,6 +95,7 @@ _LEGEND_GAPS: dict[str, Any] = {"handletextpad": 0.3, "columnspacing": 0.7, "lab
 SCREEN_WIDTH = 5.4
 SCREEN_HEIGHT = 3.55
 DPI = 130
+SCREEN_ZOOM = 1.45
 
 
 class NotebookFigure(Figure):
@@ -126,13 +128,16 @@ def draw_screen_figure(title: str, panels: Sequence[Picture], columns: int = 0, 
     """Return a grid of charts with their titles. By default, their number decides the columns and the inches."""
     columns = columns or {1: 1, 2: 2, 4: 2}.get(len(panels), 3)
     with rc_context(STYLE):
-        return _draw_grid(panels, title, columns, width or SCREEN_WIDTH * columns, SCREEN_HEIGHT, zoom=1.45)
+        width = width or SCREEN_WIDTH * columns
+        caption = describe_panel_bands(panels, int(width / SCREEN_ZOOM / SMALL_CHARACTER_WIDTH))
+        return _draw_grid(panels, title, columns, width, SCREEN_HEIGHT, SCREEN_ZOOM, caption)
 
 
 def draw_paper_figure(panels: Sequence[Chart], width: str | None = None, heading: str | None = None) -> Figure:
     """Return a grid of charts that is as wide as a paper's "column" or its "text".
 
     If `width` is None, a figure with up to three subplots is one column wide, and a larger one fills the text width.
+    The caption is not drawn, but is the figure's label.
     """
     wide = len(panels) > MAX_PANELS_IN_COLUMN if width is None else width == "text"
     by_setting = [panel for panel in panels if isinstance(panel, MetricSubplot) and panel.setting]
@@ -152,17 +157,23 @@ def draw_paper_figure(panels: Sequence[Chart], width: str | None = None, heading
         figure = _draw_grid(panels, heading, columns, inches, SETTING_HEIGHT if num_settings > 1 else PANEL_HEIGHT)
         for index, (axes, panel) in enumerate(zip(figure.axes, panels, strict=True)):
             _label_for_paper(axes, panel, panels[index - 1] if index % columns else None, inches / columns)
+    figure.set_label(format_caption(panels))
     return figure
 
 
 def _draw_grid(
-    panels: Sequence[Picture], heading: str | None, columns: int, width: float, row_height: float, zoom: float = 1.0
+    panels: Sequence[Picture],
+    heading: str | None,
+    columns: int,
+    width: float,
+    row_height: float,
+    zoom: float = 1.0,
+    caption: str = "",
 ) -> Figure:
     """Draw a heading, one legend, the charts and a caption. `zoom` enlarges a paper's text and lines."""
     styles = collect_styles(panels)
     rows = max(1, ceil(len(panels) / columns))
     legend_columns = _count_legend_columns([*styles], width / zoom)
-    caption = describe_panel_bands(panels, int(width / zoom / SMALL_CHARACTER_WIDTH))
     heading = fill(escape_control_characters(heading or ""), int(width / zoom / CHARACTER_WIDTH))
     above = 0.2 * zoom * len(heading.splitlines())
     below = 0.12 * zoom * len(caption.splitlines())
@@ -174,7 +185,8 @@ def _draw_grid(
     figure.set_layout_engine("constrained", w_pad=0.03 * zoom**3, h_pad=0.04 * zoom**3, rect=area)
     if heading:
         figure.text(0.5, 1 - 0.04 * zoom / height, heading, ha="center", va="top", fontsize=8.5 * zoom)
-    figure.text(0.99, 0.02 / height, caption, ha="right", va="bottom", fontsize=6 * zoom, color="#6A6A6A")
+    if caption:
+        figure.text(0.99, 0.02 / height, caption, ha="right", va="bottom", fontsize=6 * zoom, color="#6A6A6A")
     if styles:
         lines = [Line2D([], [], lw=1.2 * zoom, **get_line_style(style)) for style in styles.values()]
         place = _LEGEND_GAPS | {"loc": "upper center", "bbox_to_anchor": (0.5, 1 - above / height)}
@@ -209,7 +221,7 @@ def _label_for_paper(axes: Axes, panel: Chart, left: Chart | None, inches: float
     if isinstance(panel, ForestPlot):
         axes.set(title="", xlabel=fill(panel.title, int(inches / CHARACTER_WIDTH)))
         return
-    name = get_display_name(panel.metric) if panel.setting else panel.title
+    name = (panel.quantity or get_display_name(panel.metric)) if panel.setting else panel.title
     label = panel.y.label
     if label is None:
         label = f"{name} ({panel.unit})" if panel.unit else name

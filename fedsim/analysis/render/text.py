@@ -27,7 +27,7 @@ def render_text(table: TableContent, width: int | None = None) -> str:
     while width and sum(widths) + 2 * len(widths) > width and max(widths) > 1:
         # Prose and long names wrap first, and then headings, so that a number stays on its line.
         urgency = [(own > needed[k], own * (1.5 if k == 0 else 1)) for k, own in enumerate(widths)]
-        long = (k for k in (*range(-table.prose, 0), 0) if widths[k] > LONG_NAME)
+        long = (k for k in (*range(-table.prose, 0), *range(table.stub)) if widths[k] > LONG_NAME)
         widths[next(long, urgency.index(max(urgency)))] -= 1
     lines = [part for line in table.title.splitlines() for part in wrap_line(line, width) or [""]]
     for row in (header, *body):

@@ -37,6 +37,7 @@ from fedsim.analysis.results.x_axis import MetricSeries
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation
 from fedsim.metrics.declarations import is_shown
+from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder
@@ -126,6 +127,19 @@ class ComparisonStatistics:
     paper_names: Mapping[str, str] = field(default_factory=dict)
     styles: Mapping[str, int] = field(default_factory=dict)
     simultaneous: bool = field(default=False, kw_only=True)
+    _requested_metric: str | None = field(default=None, kw_only=True)
+
+    @cached_property
+    def _main(self) -> ComparisonMetric | None:
+        """The main metric. If the runs have no score, it is the first that they have."""
+        name = self._requested_metric or choose_main_metric(
+            (entry.outcome.summary for entry in self.entries), self._results.runs.metrics
+        )
+        return min(self.measures, key=lambda one: (one.metric != name, one.reduction != "final"), default=None)
+
+    @property
+    def _main_first(self) -> list[ComparisonMetric]:
+        return sorted(self.measures, key=lambda measure: measure != self._main)
 
     @property
     def difference_level(self) -> float:
@@ -272,7 +286,7 @@ class ComparisonStatistics:
         """
         if self.requested_target is not None:
             return self.requested_target
-        for measure in self.measures:
+        for measure in self._main_first:
             if measure.reduction != "final" or measure.better_direction is None:
                 continue
             final_means = [summary.interval.mean for summary in self.summaries[measure.name].values()]
@@ -417,7 +431,7 @@ class ComparisonStatistics:
 
     @property
     def _budget_metric(self) -> str:
-        scores = (m.metric for m in self.measures if m.better_direction and not m.is_mean_over_rounds)
+        scores = (m.metric for m in self._main_first if m.better_direction and not m.is_mean_over_rounds)
         return next(scores, "") if self.requested_target is None else self.requested_target.metric
 
     if TYPE_CHECKING:  # Names of release 0.2.

@@ -357,8 +357,11 @@ def _describe_study(settings: Settings) -> Iterator[str]:
         (m.name, m.preparation) for results in settings.values() for m in results.methods.values() if m.preparation
     ]
     is_tuned = any(preparation.trials for _, preparation in prepared)
+    entries = (run.entry for results in settings.values() for run in results.runs.runs if run.entry)
+    if card := next((entry.tuned_in for entry in entries if entry.tuned_in), None):
+        yield f"The card's own methods keep the settings that tuning chose in {card}."
     # A method without rivals needs no advice on fairness.
-    if not is_tuned and len(dict(prepared)) > 1:
+    elif not is_tuned and len(dict(prepared)) > 1:
         yield NOT_TUNED
     if told := dict.fromkeys(name for name, preparation in prepared if preparation.knows_probabilities):
         yield f"These methods were given the true probabilities of participation: {', '.join(told)}."

@@ -20,7 +20,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.earlier_doubts import find_probe_doubt, infer_doubts
-from fedsim.analysis.results.methods import Preparation, assign_styles
+from fedsim.analysis.results.methods import NUM_COLORS, Preparation, assign_styles
+from fedsim.analysis.results.recorded import RecordedRow
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
 from fedsim.analysis.results.update_error import ERROR_RATIO, ERROR_SOURCES, UPDATE_ERROR, divide_by_full_update
@@ -36,7 +37,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
-from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
+from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.doubts import (
     NOTICE_KINDS,
     PROBE_MARKS,
@@ -46,9 +47,10 @@ from fedsim.metrics.doubts import (
     get_subject,
     is_held_out_score,
 )
+from fedsim.metrics.main_metric import choose_main_metric, mark_training_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
-from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_definition
+from fedsim.metrics.registry import get_display_name, get_metric_definition
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
@@ -72,7 +74,6 @@ METHOD = "strategy"
 NO_VALUE = "none"
 UNRELIABLE = ", unreliable"
 _MARKS = re.compile(r"(, (partly )?from the probe)?(, unreliable)?$")
-_PER_CLIENT_METRIC = re.compile(r"(client|cluster_client|personal|last_seen)_")
 _NAME_AND_SEED = re.compile(r"name: .*\n(?: .*\n)*seed: \d+\n(?=[a-z])")
 _SECTION_START = re.compile(r"\n(?=[a-z])")
 _IRRELEVANT_SECTIONS = IGNORED_SECTIONS - {"evaluate"}
@@ -242,8 +243,8 @@ class RecordedRun:
 
     def name_method(self, shown: Collection[str] = ()) -> str:
         """Return the method's name, without the options that the keys in `shown` display elsewhere."""
-        if self.entry is not None and self.entry.method != format_method_name(self._method_parts):
-            return self.entry.method
+        if self.entry is not None and self.entry.name != format_method_name(self._method_parts):
+            return self.entry.name
         # Comparisons of earlier releases have no plan, but their runs are named "scenario: variant".
         variant = self.row.name.partition(": ")[2]
         tags = (self.row.strategy, self.settings.get("personal.method"))
@@ -254,7 +255,7 @@ class RecordedRun:
     @property
     def title(self) -> str:
         """The run's name, in which a comparison's method has its name instead of its label."""
-        return f"{self.row.name.partition(': ')[0]}: {self.entry.method}" if self.entry else self.row.name
+        return f"{self.row.name.partition(': ')[0]}: {self.entry.name}" if self.entry else self.row.name
 
     def get_value(self, key: str, shown: Collection[str] = ()) -> str | None:
         """Return the run's value of a key, or None. A section, such as `model`, has the value that selects it."""
@@ -283,9 +284,7 @@ def get_global_model_metric(metric: str) -> str:
 
 def note_training_examples(metric: str, runs: Iterable[RecordedRun]) -> str:
     """Return a suffix for the title of a per-client metric if a run measured it on training examples, or else ""."""
-    is_per_client = _PER_CLIENT_METRIC.match(metric) and metric != "client_updates"
-    on_training = is_per_client and any(run.client_evaluation.get("on") == ON_TRAINING_EXAMPLES for run in runs)
-    return ", on training examples" if on_training else ""
+    return mark_training_score(metric, (run.row.summary for run in runs))
 
 
 def find_preparation(runs: Iterable[RecordedRun]) -> Preparation | None:
@@ -506,9 +505,15 @@ class RunSet:
         return list(groups.values())
 
     def choose_styles(self, labels: Iterable[str]) -> dict[str, int]:
-        """Return a curve style for each label. A method keeps the style that its study gave it."""
+        """Return a curve style for each label. A method keeps the color that its study gave it.
+
+        Its settings, such as "FedAvg, α = 0.1", differ in their dashes.
+        """
         labels = list(labels)
-        planned = {run.entry.method: run.entry.style for run in self.runs if run.entry and run.entry.method in labels}
+        planned = {}
+        for name, style in {run.entry.name: run.entry.style for run in self.runs if run.entry}.items():
+            own = [name] if name in labels else [label for label in labels if label.startswith(f"{name}, ")]
+            planned |= {label: style + NUM_COLORS * k for k, label in enumerate(sorted(own, key=sort_naturally))}
         uses = Counter(planned.values())  # Two studies may have given one style to different methods.
         return assign_styles(labels, {label: style for label, style in planned.items() if uses[style] == 1})
 
@@ -521,10 +526,12 @@ class RunSet:
     @cached_property
     def _folder_curves(self) -> dict[RunMetricKey, Series]:
         rows = [run.row for store, runs in self.open_databases() if store is None for run in runs]
+        curves = {row.run: row.curves for row in rows if isinstance(row, RecordedRow)}
+        curves |= {record.started.run: record.list_curves() for record in read_records(rows)}
         return {
-            (record.started.run, name): (np.array(rounds, np.int64), np.array(values))
-            for record in read_records(rows)
-            for name, (rounds, values) in record.list_curves().items()
+            (run, name): (np.array(rounds, np.int64), np.array(values, np.float64))
+            for run, own in curves.items()
+            for name, (rounds, values) in own.items()
         }
 
     def read_curves(self, metrics: Iterable[str]) -> Mapping[RunMetricKey, Series]:
@@ -590,12 +597,19 @@ class RunSet:
         hint = did_you_mean(name, self.metrics)
         raise ScenarioError(f"{option}: these runs have no metric {name}{hint}\nknown metrics: {known}")
 
+    @cached_property
+    def main_metric(self) -> str | None:
+        """The metric that the runs' study named, or else that of `choose_main_metric`."""
+        named = {run.entry.metric for run in self.runs if run.entry and run.entry.is_current}
+        if len(named) == 1 and (name := named.pop()) and self.has_metric(name):
+            return name
+        current = [run for run in self.runs if run.entry is None or run.entry.is_current] or self.runs
+        return choose_main_metric(run.row.summary for run in current) or choose_main_metric((), self.metrics)
+
     def find_main_metric(self, option: str) -> str:
-        """Return the metric to show if the user names none, such as the test accuracy."""
-        for names in (self._final_metrics, None):
-            for name in MAIN_METRICS:
-                if name in (self.metrics if names is None else names):
-                    return name
+        """Return `main_metric`. Raise ScenarioError if the runs have none."""
+        if self.main_metric is not None:
+            return self.main_metric
         raise ScenarioError(f"{option}: choose a metric; the runs have {', '.join(self.metrics) or 'none yet'}")
 
     @cached_property
@@ -653,6 +667,8 @@ class RunSet:
         """Return what a file says about the mean of some runs: why it is `unreliable`, and its `source`."""
         marks = {}
         for run in runs:
+            if note_training_examples(metric, [run]):
+                marks["scored_on"] = "training examples"
             if reason := self.find_doubts(metric).get(run.row.run):
                 marks["unreliable"] = reason
             elif metric == SAMPLING_VARIANCE and run.row.run in self.probed:

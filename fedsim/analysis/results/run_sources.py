@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedsim.analysis import frames
+from fedsim.analysis.results.recorded import read_recorded_runs
 from fedsim.analysis.results.study_plan import read_plan
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
@@ -38,7 +39,7 @@ def open_runs(
 ) -> Iterator[tuple[Store | None, list[RunRow]]]:
     """Yield the database and the runs that `arguments` select, or the runs of `scenario` if there is one.
 
-    A study's folder also gives the planned runs that it lacks, with the status `missing`.
+    A study's folder also gives the planned runs that it lacks: from a card's records, or with the status `missing`.
     """
     if not arguments:
         raise ScenarioError("no runs were given; name a study's folder, or run ids, names or folders")
@@ -48,7 +49,11 @@ def open_runs(
     elif scenario is not None:
         store = frames.choose_results_database((), store or scenario.metrics.store)
     planned = [] if store else [path for argument in arguments if argument.strip() for path in _list_planned(argument)]
-    missing = read_run_folders(path for path in planned if not is_run_folder(path))
+    absent = [path for path in planned if not is_run_folder(path)]
+    recorded = {study: read_recorded_runs(study) for study in {path.parent for path in absent}}
+    missing = [
+        recorded[path.parent].get(path) or row for path, row in zip(absent, read_run_folders(absent), strict=True)
+    ]
     if len(arguments) == 1 and missing and not list_runs(resolve_path(arguments[0])):
         yield None, missing
         return

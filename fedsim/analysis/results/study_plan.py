@@ -20,6 +20,8 @@ from fedsim.system.files import atomic_write
 
 PLAN_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError)
 PLAN_FORMAT = VersionedFormat("study plan")
+_OPTIONAL_FIELDS = ("metric", "target", "is_recorded", "tuned_in")
+"""They are written only if they are set, because a service of an earlier release rejects a plan that has them."""
 
 
 @dataclass(frozen=True)
@@ -33,6 +35,9 @@ class PlanEntry:
     is_current : whether the latest call of `compare` in this folder included the run.
     preparation : how the method was tuned. Plans of release 0.5 and earlier do not say.
     conditions : what the method does not share with its rivals, such as "different data".
+    metric, target : the main metric and the target, as in "test_accuracy=0.9", if the user has named them.
+    is_recorded : whether a card's record stands in for the run.
+    tuned_in : the card whose tuning chose the method's settings, if that is another.
     """
 
     method: str
@@ -43,6 +48,15 @@ class PlanEntry:
     is_current: bool = True
     preparation: Preparation | None = None
     conditions: str = ""
+    metric: str = ""
+    target: str = ""
+    is_recorded: bool = False
+    tuned_in: str = ""
+
+    @property
+    def name(self) -> str:
+        """The method's name in tables and figures."""
+        return f"{self.method} (recorded)" if self.is_recorded else self.method
 
 
 def read_plan(study: Path) -> dict[str, PlanEntry]:
@@ -83,7 +97,8 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
     # A method's seeds share one copy of its trials.
     preparations: dict[int, dict[str, Any]] = {}
     for folder, entry in {**entries, **earlier}.items():
-        runs[folder] = {name: value for name, value in vars(entry).items() if name != "preparation"}
+        runs[folder] = {name: value for name, value in vars(entry).items() if value or name not in _OPTIONAL_FIELDS}
+        del runs[folder]["preparation"]
         if entry.preparation is not None:
             shared = preparations.setdefault(id(entry.preparation), {"of": vars(entry.preparation), "folders": []})
             shared["folders"].append(folder)

@@ -52,6 +52,8 @@ class MetricSubplot:
     dataset: frozenset[tuple[str, str]] = frozenset()
     averaged: str = ""
     notes: tuple[str, ...] = ()
+    quantity: str = ""
+    """The metric's name with its marks, if the title also names the setting."""
 
     @property
     def x_label(self) -> str:
@@ -165,6 +167,8 @@ class Line:
     style: int | None = 0
     marker: str = ""
     band: tuple[npt.ArrayLike, npt.ArrayLike] | None = None
+    texts: Sequence[str] = ()
+    """The name of each point."""
 
 
 @dataclass(frozen=True)
@@ -232,6 +236,19 @@ def describe_panel_bands(panels: Sequence[Picture], width: int | None = None) ->
     parts = [*filter(None, [*dict.fromkeys(panel.averaged for panel in subplots), bands, *notes])]
     caption = "; ".join(parts)
     return caption if width is None or len(caption) <= width else ";\n".join(fill(part, width) for part in parts)
+
+
+def drop_notes(panels: Sequence[Chart]) -> list[Chart]:
+    """Return the charts for a picture whose notes go into a caption file."""
+    return [replace(panel, notes=()) if isinstance(panel, MetricSubplot) else panel for panel in panels]
+
+
+def format_caption(panels: Sequence[Chart]) -> str:
+    """Return a figure's caption: its panels, what it averages, and its notes, each on a line."""
+    titles = "; ".join(panel.title for panel in panels)
+    notes = dict.fromkeys(note for panel in panels if isinstance(panel, MetricSubplot) for note in panel.notes)
+    parts = filter(None, (titles, describe_panel_bands(drop_notes(panels)), *notes))
+    return "".join(f"{part}.\n" for part in parts)
 
 
 def name_methods(panels: Sequence[Chart], methods: Mapping[str, Method]) -> list[Chart]:

@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Rounds, Vector, compute_band_at
 from fedsim.analysis.results.facts import format_mean, list_caveats
 from fedsim.analysis.results.grouped import Results, Summaries
+from fedsim.analysis.results.run_set import note_training_examples
 from fedsim.analysis.results.vectors import read_client_scores
 from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.analysis.views.table import Table
@@ -159,6 +160,8 @@ def build_group_tables(results: Results) -> Iterator[Table]:
     if rows:
         header = ("", "group", *(name.removeprefix("group_").replace("_", " ") for name in metrics), "target weight")
         notes = list_caveats({"": results}, *metrics)
+        if any(note_training_examples(f"{metric}.", results.runs.runs) for metric in metrics):
+            notes = ("The groups' scores are on training examples.", *notes)
         yield Table("By group (mean over seeds)", header, tuple(rows), notes, stub=2)
 
 

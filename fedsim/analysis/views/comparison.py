@@ -12,6 +12,8 @@ from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, describe_variance, list_caveats, list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
+from fedsim.analysis.results.run_set import note_training_examples
+from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
 from fedsim.analysis.views.cells import CellText, format_difference_with_interval, format_interval
 from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot
@@ -25,6 +27,7 @@ from fedsim.analysis.views.table import (
     name_difference,
 )
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
+from fedsim.analysis.views.verdict import state_verdict
 from fedsim.core.wording import pluralize
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
 from fedsim.metrics.doubts import get_probed_rule
@@ -43,30 +46,20 @@ _PAIRING = (
     "p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
     "the adjusted p is below 0.05."
 )
+MAX_PANELS = 6
 _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
-
-
-def find_score(comparison: ComparisonStatistics) -> ComparisonMetric | None:
-    """Return the first metric that the most methods have."""
-    results = comparison._results
-    scores = [m for m in comparison.measures if m.reduction == "final"] or comparison.measures
-    return max(
-        scores, key=lambda m: sum(results.is_measured(m.metric, label) for label in comparison.labels), default=None
-    )
 
 
 def build_answer(comparison: ComparisonStatistics) -> Table:
     """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
     results = comparison._results
     count = len(comparison.seeds)
-    main = find_score(comparison)
+    main = comparison._main
     if main is None:
         return Table("No run has a result", ("",), ())
     table = _build_metric_table(comparison, main, ["difference"])
     columns = {title: [read(results, label) for label in comparison.labels] for title, read in ANSWER_COLUMNS.items()}
-    if (target := comparison.requested_target) is not None:
-        columns = {f"rounds to {target.value:.10g}": [*map(str, _format_rounds_to_target(comparison))]} | columns
     notes = list_caveats({"": results}, main.metric, SAMPLING_VARIANCE, *results.runs.list_update_error(), GENERAL)
     for label, name in results.titles.items():
         if excluded := results.describe_excluded(label):
@@ -76,6 +69,8 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
     table = add_columns(
         table, {title: [cell or "–" for cell in cells] for title, cells in columns.items() if any(cells)}
     )
+    if verdict := state_verdict(comparison, main):
+        notes = (verdict, *notes)
     return replace(table, title=f"Result of {count} {pluralize('seed', count)}: {table.title}", notes=notes)
 
 
@@ -189,15 +184,16 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     results = comparison._results
     count = len(comparison.seeds)
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
-    for measure in comparison.measures:
+    for measure in comparison._main_first:
         unit = format_unit(measure.metric, measure.declaration)
         best = find_significantly_best_strategy(comparison, measure)
         summaries = comparison.summaries[measure.name].items()
         cells = [replace(format_cell(own.interval, measure.metric), bold=label == best) for label, own in summaries]
         heading = f"{measure.title} ({unit})" if unit else measure.title
+        heading += note_training_examples(measure.metric, results.runs.runs)
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
     if (target := comparison.target) is not None:
-        heading = f"rounds to {results.runs.catalog.get_title(target.metric)} {target.value:.10g} ↓"
+        heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
     # For a reader, the sampling variance stays beside the bias.
     _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
@@ -263,11 +259,15 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     if any(name.startswith("personal_") for name in scores):  # The per-client plots show the others.
         scores = [name for name in scores if name.startswith("test_") or name.endswith("_mean")]
     scores = [*(scores or ["distance"]), "test_loss", "node_loss_mean", "consensus_distance"]
+    if comparison._main is not None:
+        scores.insert(0, comparison._main.name)
     has_estimate = SAMPLING_VARIANCE in measures and results.describe_averaging(SAMPLING_VARIANCE)
     variances = [SAMPLING_VARIANCE, "objective_tv"] if has_estimate else ["update_variance"]
     band = choose_band(len(comparison.seeds))
     plots = []
-    for metric in (measures[name].metric for name in (*scores, *variances, "probe_variance") if name in measures):
+    for metric in (
+        measures[name].metric for name in dict.fromkeys((*scores, *variances, "probe_variance")) if name in measures
+    ):
         level = target.value if target is not None and target.metric == metric else None
         plots.append(replace(plot_metric(results, metric, comparison.curves(metric, band=band)), target=level))
     main = next((measures[name] for name in scores if name in measures), None)
@@ -275,6 +275,23 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
         plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
     paired = None if main is None else comparison._pair(partial(comparison.values, main))
     return arrange_panels(results, plots, paired, comparison._budget_metric, band)
+
+
+def select_main_panels(panels: Sequence[Chart]) -> list[Chart]:
+    """Return the charts for a picture: those of the main metric, the loss, the bias and the variance."""
+    metrics = [panel.metric for panel in panels if isinstance(panel, MetricSubplot)]
+    preferred = [*metrics[:1], "test_loss", SAMPLING_VARIANCE, "objective_tv", "node_accuracy_mean"]
+
+    def rank(index: int) -> int:
+        panel = panels[index]
+        if isinstance(panel, ForestPlot):
+            return 0
+        if panel.metric not in preferred or panel.x_axis == UPDATES_AXIS:
+            return len(preferred)
+        return preferred.index(panel.metric)
+
+    kept = sorted(range(len(panels)), key=rank)[:MAX_PANELS]
+    return [panels[index] for index in sorted(kept)]
 
 
 def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBand]) -> MetricSubplot:

@@ -215,7 +215,11 @@ class MetricCurvesFigure:
         places = (((*at, x), results) for at, by_x in self._results.items() for x, results in by_x.items())
         notes += list_time_caveats(self.runs, self.config.x)
         notes += list_chart_caveats({", ".join(filter(None, at)): results for at, results in places}, metric)
-        return [replace(subplot, x=self._x_options, y=y, averaged=averaged, notes=notes) for subplot in subplots]
+        quantity = self.runs.get_title(metric)
+        return [
+            replace(subplot, x=self._x_options, quantity=quantity, y=y, averaged=averaged, notes=notes)
+            for subplot in subplots
+        ]
 
     def _describe_stand_ins(self, metric: str, drawn: set[str]) -> tuple[str, ...]:
         labels: dict[str, set[str]] = {}

@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.outlines import read_means
-from fedsim.analysis.results.run_set import UNRELIABLE, RecordedRun, RunSet
+from fedsim.analysis.results.run_set import UNRELIABLE, RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.update_error import describe_update_error
 from fedsim.analysis.results.variance import AVERAGED, FROM_PROBE, PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.views.cells import CellText
@@ -89,7 +89,9 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
         curves[labels[0]] = replace(curves[labels[0]], low=low, high=high)
         notes.append("band: 10th to 90th percentile")
     styles = {label: style + k for k, label in enumerate(curves)}
-    return replace(drawing.chart(runs, names[0], curves, styles, *notes), title=title)
+    return replace(
+        drawing.chart(runs, names[0], curves, styles, *notes), title=title + note_training_examples(names[0], runs.runs)
+    )
 
 
 def chart_details(store: Store, results: Results) -> Iterator[Picture | Bars]:
@@ -113,12 +115,14 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
     """Return the latest values of the main metrics among `charts`, and the run's speed."""
     row = run.row
     privacy = run.get_summary_section("privacy")
-    wanted = [(row.run, name) for name in (*_HEADLINES, "dp_epsilon_mean") if name in charts]
+    runs = RunSet.from_runs(store, [run])
+    names = dict.fromkeys((runs.main_metric or "", *_HEADLINES, "dp_epsilon_mean"))
+    wanted = [(row.run, name) for name in names if name in charts]
     latest = {name: value for (_, name), value in read_latest_metric_values(store, wanted).items()}
     recent = read_metric_curves(store, {(row.run, n): row.round - WINDOW for n in ("round_s", "sampling_variance")})
     means = {name: float(values.mean()) for (_, name), (_, values) in recent.items()}
-    runs = RunSet.from_runs(store, [run])
-    notes = {"cohort_size": f"of {row.num_clients:,}"}
+    notes = {name: note_training_examples(name, [run]).removeprefix(", ") for name in latest}
+    notes["cohort_size"] = f"of {row.num_clients:,}"
     if has_estimate and runs.probed:
         rounds, values = runs.read_curves([PROBED_VARIANCE])[row.run, PROBED_VARIANCE]
         latest["sampling_variance"] = float(values[-1])

@@ -52,13 +52,15 @@ def figure(
 ) -> None:
     """Plot metrics against rounds, time, bytes or a setting, with one curve per method and a band over seeds.
 
-    Options that you omit are taken from the `figure:` section of the scenario file.
+    Options that you omit are taken from the `figure:` section of the scenario file. The figure's notes go to
+    NAME.caption.txt.
 
     Examples
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
     from fedsim.analysis.publish import choose_figure_format, open_figure, render_figure
+    from fedsim.analysis.render.figures import write_caption
     from fedsim.system.files import atomic_write
 
     kind = choose_figure_format(out)
@@ -73,6 +75,7 @@ def figure(
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
         atomic_write(path, content)
+        write_caption(path, [named[panel_name]] if panel_name else curves.panels)
         typer.echo(f"{path}: {len(rows)} {pluralize('run', len(rows))}")
     if excluded:
         typer.echo(f"excluded runs: {excluded}", err=True)

@@ -18,6 +18,7 @@ from fedsim.cli.options import (
     ParallelOption,
     ScenarioArgument,
     SetOption,
+    TargetOption,
     collect_scenario_overrides,
 )
 from fedsim.cli.study.progress import (
@@ -68,19 +69,14 @@ def compare(
     ] = None,
     tune_metric: Annotated[
         str | None,
-        typer.Option(metavar="METRIC", help="The metric to tune for; default accuracy if there is one, or loss."),
+        typer.Option(metavar="METRIC", help="The metric to tune for; default the main metric."),
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/compare-NAME-HASH.")] = None,
     baseline: Annotated[
         str | None,
         typer.Option(metavar="NAME", help="The strategy that the others are compared with; default the first."),
     ] = None,
-    target: Annotated[
-        str | None,
-        typer.Option(
-            metavar="METRIC=VALUE", help="Report the rounds needed to reach a target, e.g. test_accuracy=0.9."
-        ),
-    ] = None,
+    target: TargetOption = None,
     last: Annotated[
         int, typer.Option(min=1, metavar="K", help="Average final values over the last K evaluations.")
     ] = 1,
@@ -106,6 +102,10 @@ def compare(
     details: Annotated[
         bool, typer.Option("--details", help="Also print each run, and a table for each metric.")
     ] = False,
+    metric: Annotated[
+        str | None,
+        typer.Option(help="The main metric; default the task's test score, or that of personal or clustered models."),
+    ] = None,
 ) -> None:
     """Compare strategies on the same data and client availability. Write paired differences, plots and a report.
 
@@ -169,6 +169,7 @@ def compare(
             seeds=seed_list,
             out=out,
             baseline=baseline,
+            metric=metric,
             target=None if target is None else parse_target_metric_value(target),
             last=last,
             tune=read_tuning_request(loaded, tune, tune_seeds, tune_metric),
@@ -219,10 +220,14 @@ def _naming_the_across_option() -> Iterator[None]:
 
 
 def _print_before_answer(comparison: Comparison, setting: str, details: bool) -> None:
+    from fedsim.analysis.render.text import render_text
     from fedsim.analysis.views.clients import build_group_tables
     from fedsim.analysis.views.comparison import build_answer, build_details
 
-    tables = build_details(comparison) if details else [*build_group_tables(comparison._results)]
+    tables = build_details(comparison) if details else []
+    if not details and not setting:
+        for table in build_group_tables(comparison._results):
+            typer.echo(f"\n{render_text(table, ANSWER_WIDTH)}")
     if details and setting:
         tables.append(build_answer(comparison))
     for table in tables:
@@ -233,13 +238,21 @@ def _print_before_answer(comparison: Comparison, setting: str, details: bool) ->
 def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     from fedsim.analysis.comparison_grid import ComparisonGrid, format_grid_as_text
     from fedsim.analysis.render.text import render_text, wrap_line
+    from fedsim.analysis.target_files import build_target_answer
     from fedsim.analysis.views.comparison import build_answer
+    from fedsim.analysis.views.target import build_target_table
 
-    if isinstance(study, ComparisonGrid):
-        typer.echo(f"\n{format_grid_as_text(study, ANSWER_WIDTH)}")
-    else:
-        typer.echo(f"\n{render_text(build_answer(study), ANSWER_WIDTH)}\n")
-    patterns = ("comparison.*", "table.*", "figure.*", "tuning.*", "settings")
+    costs = study._costs
+    has_scores = costs is None or details or not isinstance(study, ComparisonGrid)
+    typer.echo()
+    if not isinstance(study, ComparisonGrid):
+        typer.echo(f"{render_text(build_answer(study), ANSWER_WIDTH)}\n")
+    elif has_scores:
+        typer.echo(format_grid_as_text(study, ANSWER_WIDTH))
+    if costs is not None:
+        table = build_target_table(costs) if has_scores else build_target_answer(costs)
+        typer.echo(f"{render_text(table, ANSWER_WIDTH)}\n")
+    patterns = ("target.*", "comparison.*", "table.*", "figure.*", "tuning.*", "settings")
     written = [path for pattern in patterns for path in sorted(study.folder.glob(pattern))]
     files = [f"{path.name}/" if path.is_dir() else path.name for path in written]
     folder = study.folder.relative_to(Path.cwd()) if study.folder.is_relative_to(Path.cwd()) else study.folder

@@ -29,9 +29,12 @@ def exit_on_interrupt_signal() -> Iterator[None]:
 
 def print_run_outcome(label: str, outcome: RunResult, *, on_validation: bool = False) -> None:
     """Print a run's label, status and final metrics on one line."""
+    from fedsim.metrics.main_metric import mark_training_score
     from fedsim.metrics.registry import get_display_name
 
     final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.main_metrics.items())
+    if any(mark_training_score(name, [outcome.summary]) for name in outcome.main_metrics):
+        final += " (clients are scored on training examples)"
     if on_validation:
         final = final.replace("test ", "validation ")
     reused_note = " (finished before)" if outcome.was_reused else ""

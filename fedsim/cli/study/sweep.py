@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -15,8 +16,10 @@ from fedsim.cli.options import (
     OverwriteStudyOption,
     ParallelOption,
     SetOption,
+    TargetOption,
     collect_scenario_overrides,
 )
+from fedsim.cli.study.compare import ANSWER_WIDTH
 from fedsim.cli.study.progress import (
     end_study,
     exit_on_interrupt_signal,
@@ -41,6 +44,8 @@ def sweep(
     set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the table.")] = False,
     device: DeviceOption = None,
+    target: TargetOption = None,
+    details: Annotated[bool, typer.Option("--details", help="With a target, also print the final metrics.")] = False,
 ) -> None:
     """Run the grid or the hyperparameter search under `sweep:`, and write the result of each run to sweep.csv.
 
@@ -52,14 +57,15 @@ def sweep(
     fedsim sweep mine.yaml --set "sweep={client.lr: [0.03, 0.1], seed: [1, 2]}" --set rounds=20
     """
     from fedsim.scenario import load
-    from fedsim.study.sweep import CSV_FILE
+    from fedsim.study.compare import parse_target_metric_value
+    from fedsim.study.run_warnings import leave_limits_to_result
     from fedsim.study.sweep import sweep as run_all
 
     if not quiet:
         loaded = load(scenario, collect_scenario_overrides(set_, device))
         search = loaded.origin.search if loaded.origin is not None else None
         print_scenario_warnings(loaded, [*(loaded.sweep or ()), *(search.search_space if search is not None else ())])
-    with exit_on_interrupt_signal():
+    with exit_on_interrupt_signal(), leave_limits_to_result():
         result = run_all(
             scenario,
             collect_scenario_overrides(set_, device),
@@ -67,17 +73,36 @@ def sweep(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
+            target=None if target is None else parse_target_metric_value(target),
             on_result=None if quiet else _print_run_result,
             on_progress=None if quiet else partial(typer.echo, err=True),
         )
     if result.scorer is not None:
         typer.echo(f"\n{_describe_best_trial(result)}")
-    typer.echo(
-        f"\n{_build_sweep_results_table(result).as_text()}\n\n{result.folder}/: {CSV_FILE}, and a folder for each run"
-    )
+    _print_answer(result, details)
     print_failed_runs((point.settings_text, point.outcome) for point in result.failed if point.outcome is not None)
     print_runs_without_clients((point.settings_text, point.outcome) for point in result.points)
     end_study(result.folder, result.exit_code, result.rerun_reasons)
+
+
+def _print_answer(result: Sweep, details: bool) -> None:
+    from fedsim.analysis.render.text import render_text
+    from fedsim.analysis.results.limits import list_limits
+    from fedsim.analysis.target_files import build_target_answer
+    from fedsim.study.sweep import CSV_FILE
+
+    if result._costs is None:
+        answer = replace(_build_sweep_results_table(result), notes=tuple(list_limits(result._settings)))
+    else:
+        answer = build_target_answer(result._costs)
+        if details:
+            typer.echo(f"\n{_build_sweep_results_table(result).as_text()}")
+    # The table of final metrics has a column for each swept key, and its numbers must not wrap.
+    width = ANSWER_WIDTH
+    if result._costs is None:
+        width = max(width, *map(len, replace(answer, notes=()).as_text().splitlines()))
+    files = [CSV_FILE, *sorted(path.name for path in result.folder.glob("target.*"))]
+    typer.echo(f"\n{render_text(answer, width)}\n\n{result.folder}/: {', '.join(files)}, and a folder for each run")
 
 
 def _print_run_result(point: SweepRun) -> None:
@@ -105,10 +130,13 @@ def _build_sweep_results_table(result: Sweep) -> Table:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
     from fedsim.analysis.results.digits import format_number
     from fedsim.analysis.views.table import Table, format_hyperparameter_value, format_mean_with_interval
+    from fedsim.metrics.main_metric import choose_main_metric, mark_training_score
     from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 
-    personal = (point.outcome.main_personalization_metric for point in result.points if point.outcome is not None)
-    main = [*dict.fromkeys(filter(None, personal)), *MAIN_METRICS]
+    outcomes = [point.outcome for point in result.points if point.outcome is not None]
+    summaries = [outcome.summary for outcome in outcomes]
+    personal = (outcome.main_personalization_metric for outcome in outcomes)
+    main = dict.fromkeys(filter(None, (choose_main_metric(summaries), *personal, *MAIN_METRICS)))
     seeds = len({point.values["seed"] for point in result.points if "seed" in point.values})
     lines: list[tuple[Mapping[str, Any], str, dict[str, str]]] = []
     if seeds > 1:
@@ -127,5 +155,7 @@ def _build_sweep_results_table(result: Sweep) -> Table:
     columns["runs" if seeds > 1 else "status"] = [*statuses]
     for name in main:
         if any(name in own for own in scores):
-            columns[get_display_name(name)] = [own.get(name, "–") for own in scores]
+            columns[get_display_name(name) + mark_training_score(name, summaries)] = [
+                own.get(name, "–") for own in scores
+            ]
     return Table.from_columns(f"mean ± 95 % over {seeds} seeds" if seeds > 1 else "runs", columns)

@@ -5,6 +5,7 @@ import { buildQuery, errorNotice, fetchJson, follow, h, offer } from "./dom.js";
 import { selectedRuns } from "./list.js";
 import { chartGrid } from "./panels.js";
 import { renderTable, resultsTable } from "./results.js";
+import { targetCosts } from "./target.js";
 
 const BANDS = { auto: "automatic", ci: "95% confidence interval", sd: "± standard deviation", range: "range", none: "none" };
 
@@ -15,7 +16,7 @@ export function showCompare(main, params) {
     main.replaceChildren(h("div", { className: "card empty" }, h("h1", {}, "Nothing to compare yet"), h("p", {}, "Select two or more runs in the list. Runs that differ only in the seed are shown as one curve with a confidence band."), h("p", {}, h("a", { href: "#/" }, "Select runs"))));
     return () => {};
   }
-  const view = { run: ids, metric: params.getAll("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds"), smooth: params.get("smooth") };
+  const view = { run: ids, metric: params.getAll("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds"), smooth: params.get("smooth"), target: params.get("target") };
   let metrics = [];
   let compared = []; // a response of /api/compare for each metric
   const change = (changes) => { Object.assign(view, changes); page.load(); };
@@ -23,9 +24,10 @@ export function showCompare(main, params) {
   const field = (label, node) => h("label", { className: "field" }, label, node);
   const [axes, band] = [select("x"), select("band")];
   const smooth = smoothing(view, change);
+  const target = targetCosts(view, change);
   const baseline = select("baseline", () => change({ run: [...new Set([...compared[0].groups[baseline.selectedIndex].runs, ...view.run])] }));
   const averageSeeds = h("input", { type: "checkbox", checked: view.seeds !== "apart", id: "choose-seeds", onchange: () => change({ seeds: averageSeeds.checked ? null : "apart" }) });
-  const bar = h("div", { className: "bar menus" }, metricMenu(() => ({ metrics, shown: view.metric }), change), field("X axis", axes), smooth.node, field("Band", band), field("Baseline", baseline), h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
+  const bar = h("div", { className: "bar menus" }, metricMenu(() => ({ metrics, shown: view.metric }), change), field("X axis", axes), smooth.node, field("Band", band), field("Baseline", baseline), target.field, h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
   const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
   const panels = h("div", { className: "panels compared" });
   const rows = ({ runs, x, metric }) => [["group", "run", "seed", "round", x, metric], ...runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
@@ -33,7 +35,7 @@ export function showCompare(main, params) {
   const differences = h("section", { className: "card table-card", "aria-label": "Differences" });
   const problem = h("div", {}, h("p", { className: "quiet" }, "Loading ..."));
   const results = resultsTable();
-  const body = h("div", { hidden: true }, bar, chips, panels, results.node, differences);
+  const body = h("div", { hidden: true }, bar, target.node, chips, panels, results.node, differences);
   main.replaceChildren(h("h1", { className: "unseen" }, "Compare runs"), problem, body);
   const page = follow(read, show, (error) => problem.replaceChildren(errorNotice(error, page.load), h("p", {}, h("a", { href: "#/" }, "All runs"))));
   return page.close;
@@ -63,6 +65,7 @@ export function showCompare(main, params) {
     const remove = (removed) => (location.hash = `#/compare?${buildQuery({ ...view, run: view.run.filter((id) => !removed.includes(id)) })}`);
     chips.replaceChildren(...groups.map((group) => chip(group, remove)));
     draw(content.charts);
+    target.load();
     results.load({ run: view.run, metric: view.metric });
     differences.replaceChildren(h("h2", {}, "Paired differences"), ...compared.flatMap((one, k) => renderTable(one.differences, `differences${k || ""}`, `Paired differences in ${one.metric}`)));
     return content.is_running;

@@ -17,6 +17,12 @@ const KINDS = {
     const yaxis = { tickformat: percent ? ".1~%" : "", rangemode: isFromZero ? "tozero" : "normal", autorangeoptions };
     return { traces: [...bands, ...lines], layout: { hovermode: x === "round" && hasLegend ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
   },
+  scatter({ series, x, y, log_x: isLogX }) {
+    const points = ({ texts, style }) => ({ mode: "markers+text", text: texts.map(escapeLabel), textposition: "top center", textfont: { size: 10, color: color(style) }, marker: { size: 10, color: color(style) }, cliponaxis: false, hovertemplate: "%{text}<br>%{y:,.4~r}, %{x:.3~g} MB" });
+    const front = { mode: "lines", line: { color: cssVariable("--soft"), width: 1 }, hoverinfo: "skip" };
+    const traces = series.map((one) => ({ x: one.x, y: one.y, name: escapeLabel(one.label), ...(one.marker ? points(one) : front) }));
+    return { traces, layout: { xaxis: axis(x, { type: isLogX ? "log" : "linear" }), yaxis: axis(y, { exponentformat: "SI" }) } };
+  },
   bars({ labels, values, x }) {
     const [along, size] = x ? ["x", "y"] : ["y", "x"]; // Without an axis title, the labels are words, which need room.
     const trace = { type: "bar", orientation: x ? "v" : "h", [along]: labels.map(escapeLabel), [size]: values, marker: { color: color(0) }, texttemplate: "%{value:.3~g}", textangle: 0, insidetextfont: { color: cssVariable("--on-accent") }, hovertemplate: "%{label}: %{value:.3~g}<extra></extra>" };

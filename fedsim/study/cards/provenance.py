@@ -23,6 +23,7 @@ from fedsim.core.needs import has_server
 from fedsim.core.state_serialization import flatten_state
 from fedsim.data.partitioned import Partitioned
 from fedsim.engine.run.node_count import use_node_count_of_cpu
+from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sampling_summary import get_section
@@ -34,6 +35,7 @@ from fedsim.study.stored_runs import UNHASHED_SECTIONS
 _SUMMARY_KEYS = (
     *("run", "name", "strategy", "seed", "status", "rounds", "clients", "judged", "global_model", "gave_up"),
     *("scenario_hash", "schedule_hash", "params_sha256", "machine", "versions", "objective_tv"),
+    *("attendance", "limits"),
 )
 _TIMES = ("round_s", "evaluate_s", "probe_s")
 _TRAFFIC = ("bytes_up", "bytes_down", "bytes_exchanged")
@@ -113,6 +115,7 @@ def describe_run(
 ) -> RunRecord:
     """Return the record of a run that has finished or diverged in its folder."""
     shown = {*MAIN_METRICS, *card.metrics, result.main_personalization_metric or ""}
+    shown.add(choose_main_metric([result.summary]) or "")
     shown |= {section.metric for section in (card.target, card.tune) if section is not None and section.metric}
     shown |= {name for metric in shown for name in (f"{metric}.this", get_global_model_metric(metric))}
     shown.update(ERROR_SOURCES)

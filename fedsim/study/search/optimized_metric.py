@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
+from fedsim.core.behaviors import Behaviors
+from fedsim.metrics.main_metric import choose_main_metric
+from fedsim.metrics.registry import MAIN_METRICS, check_target_in_metric_range, explain_unrankable_metric
 from fedsim.metrics.validity import is_measured
 from fedsim.scenario import EarlyStoppingConfig, Scenario
 
@@ -37,6 +40,19 @@ def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStopp
     return None if rest == EarlyStoppingConfig() else rest
 
 
+def choose_search_metric(runs: Sequence[RunResult], behaviors: Behaviors) -> str:
+    """Return the metric that a search optimizes if the user names none."""
+    personal = next(filter(None, (run.main_personalization_metric for run in runs)), None)
+    if not behaviors.tunes_by_main_metric:
+        reported = {name for run in runs for name in run.final}
+        return personal or next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])
+    main = choose_main_metric(run.summary for run in runs) or MAIN_METRICS[0]
+    # As in tables, the clients' own models stand in for a global model that is not trained.
+    if personal and not any(is_measured(main, run.summary) for run in runs):
+        return personal
+    return main
+
+
 def warn_if_not_measured(option: str, metric: str, runs: Iterable[RunResult]) -> None:
     """Warn if runs are ranked by a meaningless value."""
     if all(is_measured(metric, run.summary) for run in runs):
@@ -47,6 +63,16 @@ def warn_if_not_measured(option: str, metric: str, runs: Iterable[RunResult]) ->
         option,
         metric,
     )
+
+
+def check_ranked_metric(option: str, metric: str, scenarios: Iterable[Scenario], target: float | None = None) -> None:
+    """Raise a ScenarioError that names `option`, unless these runs can be ranked by a metric and reach its `target`."""
+    problem = explain_unrankable_metric(metric)
+    if problem is None and target is not None:
+        problem = check_target_in_metric_range(metric, target)
+    if problem is not None:
+        raise ScenarioError(f"{option}: {problem}")
+    check_metric_is_reported(option, metric, scenarios)
 
 
 def check_metric_is_reported(option: str, metric: str, scenarios: Iterable[Scenario]) -> None:

@@ -2,7 +2,7 @@
 
 Releases up to 0.6 used the pattern search, let each seed split off another test set, scored all methods by one metric,
 and tuned the rates of named settings. Release 0.5 also tuned every option that an entry wrote at its default.
-Releases up to 0.8 tuned options that have no effect.
+Releases up to 0.8 tuned options that have no effect. Releases up to 0.9 chose their default metric in another way.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.tuning import TUNING_FILE
-from fedsim.core.behaviors import Behaviors
+from fedsim.core.behaviors import FORMATS, RELEASES, Behaviors
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.run_folder.metadata import METADATA_ERRORS
@@ -31,6 +31,9 @@ NOTE_FILE = ".tuning.json"
 TUNING_FORMAT = VersionedFormat("tuning")
 _KNOWS_IDLE_OPTIONS = "knows_idle_options"
 """A key that the notes of 0.7 and 0.8 lack. Like the current release, both wrote their own as null."""
+_WRITTEN_BY = "written_by"
+"""The release for which null stands. The notes of 0.9 and earlier lack it."""
+_CURRENT_RELEASE = RELEASES[max(RELEASES)]
 
 
 def _read_note(folder: Path) -> dict[str, str | None]:
@@ -41,6 +44,8 @@ def _read_note(folder: Path) -> dict[str, str | None]:
         if release is None and _KNOWS_IDLE_OPTIONS not in note:
             runs = (*list_stored_runs(folder / TUNING_FOLDER), *list_stored_runs(folder))
             release = "0.8" if any(run.metadata.behaviors.offers_balance for run in runs) else "0.7"
+        elif release is None and note.get(_WRITTEN_BY) != _CURRENT_RELEASE:
+            release = note.get(_WRITTEN_BY, "0.9")
         return {"release": release, "search": note["search"]}
     trials = list_stored_runs(folder / TUNING_FOLDER)
     # The trials may have been deleted to save space. With `across`, each setting's folder has their table.
@@ -59,7 +64,10 @@ def find_earlier_release(folder: Path, record_files: Iterable[Path] = ()) -> str
         return note["release"]
     trials = (record for file in record_files for record in read_records(file).values() if record.trial is not None)
     releases = {str(record.summary.get("versions", {}).get("fedsim")).rpartition(".")[0] for record in trials}
-    return max(releases & {"0.5", "0.6"}, default=None)
+    if earliest := releases & {"0.5", "0.6"}:
+        return max(earliest, key=FORMATS.__getitem__)
+    # Release 0.9 continued the records of 0.7 and 0.8 as its own.
+    return "0.9" if releases & {"0.7", "0.8", "0.9"} else None
 
 
 def continue_as(request: HyperparameterTuningOptions, release: str | None) -> HyperparameterTuningOptions:
@@ -84,6 +92,5 @@ def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
             ", or set `tune.search: race`" if has_section else "",
         )
     (folder / TUNING_FOLDER).mkdir(exist_ok=True)
-    atomic_write(
-        folder / NOTE_FILE, json.dumps({KEY: TUNING_FORMAT.version, _KNOWS_IDLE_OPTIONS: True, **now}).encode()
-    )
+    note = {KEY: TUNING_FORMAT.version, _KNOWS_IDLE_OPTIONS: True, _WRITTEN_BY: _CURRENT_RELEASE, **now}
+    atomic_write(folder / NOTE_FILE, json.dumps(note).encode())

@@ -16,13 +16,19 @@ from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
+from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
 from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
-from fedsim.study.search.optimized_metric import check_metric_is_reported, remove_early_stopping_target
+from fedsim.study.search.optimized_metric import (
+    check_metric_is_reported,
+    choose_search_metric,
+    remove_early_stopping_target,
+)
 
 if TYPE_CHECKING:
     import optuna
@@ -111,8 +117,7 @@ class SearchTrialScorer:
         if any(run.exit_code for run in runs):
             return SearchTrialScore(None, {})
         if self.metric is None:
-            reported = (name for name in MAIN_METRICS if name in runs[0].final)
-            self.metric = runs[0].main_personalization_metric or next(reported, MAIN_METRICS[0])
+            self.metric = choose_search_metric(runs[:1], _read_behaviors(runs[0]))
         self.catalog = read_catalog(run.summary for run in runs)
         curves = [self._read_learning_curve(run) for run in runs]
         curve = {
@@ -281,3 +286,10 @@ def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: Sea
         study.tell(trial, sign * score.value if isfinite(score.value) else -inf)
     else:
         study.tell(trial, state=TrialState.PRUNED if score.curve else TrialState.FAIL)
+
+
+def _read_behaviors(run: RunResult) -> Behaviors:
+    try:
+        return RunMetadata.read(run.folder).behaviors
+    except METADATA_ERRORS:
+        return CURRENT

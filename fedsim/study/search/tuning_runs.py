@@ -17,10 +17,11 @@ from fedsim.analysis.views.table import format_settings
 from fedsim.core import FedsimError
 from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
-from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.validity import is_measured
 from fedsim.scenario import Scenario
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import race
+from fedsim.study.search.optimized_metric import choose_search_metric
 from fedsim.study.search.pattern import Point, find_edge_axes, find_open_axes, rank_points
 from fedsim.study.search.tuning import TuningCandidate, TuningGrid
 
@@ -88,7 +89,14 @@ class TuningProgress:
     @property
     def metric(self) -> str:
         """The metric that chooses."""
-        return self.grid.request.metric or _choose_default_tuning_metric([trial.outcome for trial in self.trials])
+        return self.grid.request.metric or self._choose_default_metric(self.trials)
+
+    def _choose_default_metric(self, trials: Sequence[Trial]) -> str:
+        # One trial of each method, so that the choice does not change while the searches go on.
+        first = {trial.run.entry: trial.outcome for trial in reversed(trials) if trial.outcome.final}
+        behaviors = Behaviors.of_release(self.grid.request.release)
+        outcomes = [*first.values()] if behaviors.tunes_by_main_metric else [trial.outcome for trial in trials]
+        return choose_search_metric(outcomes, behaviors)
 
     @property
     def unfinished(self) -> set[str]:
@@ -135,9 +143,11 @@ class TuningProgress:
         metric = self.metric
         own = self._list_finished(label)
         may_differ = Behaviors.of_release(self.grid.request.release).tunes_by_own_metric
+        if own and self.grid.request.metric is None and not is_measured(metric, own[0].outcome.summary):
+            return self._choose_default_metric(own)
         if not may_differ or not own or any(trial.read_last(metric, 1) for trial in own):
             return metric
-        return _choose_default_tuning_metric([trial.outcome for trial in own])
+        return self._choose_default_metric(own)
 
     def _read_scale(self, label: str) -> race.Scale:
         metric = self._choose_metric(label)
@@ -269,14 +279,3 @@ class TuningError(FedsimError):
     def __init__(self, text: str, exit_code: int) -> None:
         super().__init__(text)
         self.exit_code = exit_code
-
-
-def _choose_default_tuning_metric(outcomes: Sequence[RunResult]) -> str:
-    """Return the metric that hyperparameter tuning optimizes if the user names none.
-
-    With personalization, this is the metric of the personalized models. Otherwise it is the accuracy or the loss.
-    """
-    if personal := next(filter(None, (outcome.main_personalization_metric for outcome in outcomes)), None):
-        return personal
-    reported = {name for outcome in outcomes for name in outcome.final}
-    return next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])

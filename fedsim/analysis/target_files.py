@@ -1,0 +1,51 @@
+"""Write what it costs a study's runs to reach its target."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.html import HtmlReportSection, page
+from fedsim.analysis.render.text import render_csv
+from fedsim.analysis.results.facts import GENERAL, list_caveats
+from fedsim.analysis.results.target_costs import TargetCosts
+from fedsim.analysis.results.x_axis import TIME_AXIS
+from fedsim.analysis.views.table import Table
+from fedsim.analysis.views.target import build_target_table, plot_target_costs
+from fedsim.metrics.main_metric import mark_training_score
+from fedsim.system.files import atomic_write
+
+CSV_FILE = "target.csv"
+PNG_FILE = "target.png"
+HTML_FILE = "target.html"
+
+
+def build_target_answer(costs: TargetCosts) -> Table:
+    """Return the table of costs with the study's caveats, for where no other table has them."""
+    table = build_target_table(costs)
+    return replace(table, notes=(*table.notes, *list_caveats(costs.settings, costs.target.metric, GENERAL)))
+
+
+def write_target_files(folder: Path, title: str, costs: TargetCosts | None) -> list[HtmlReportSection]:
+    """Replace the files about an earlier target, and return the table and the plot as sections of a report."""
+    for name in (CSV_FILE, PNG_FILE, HTML_FILE):
+        (folder / name).unlink(missing_ok=True)
+    if costs is None:
+        return []
+    frame = costs.to_frame()
+    if doubts := costs.runs.find_doubts(TIME_AXIS):
+        frame["virtual_s_unreliable"] = [doubts.get(run, "") for row in costs.rows for run in row.run_ids]
+    if mark_training_score(costs.target.metric, (run.row.summary for run in costs.runs.runs)):
+        frame["scored_on"] = "training examples"
+    atomic_write(folder / CSV_FILE, render_csv(frame).encode())
+    pictures = []
+    if plot := plot_target_costs(costs):
+        png = figures.render_panels_png("", [plot], 1, 7.5)
+        atomic_write(folder / PNG_FILE, png)
+        pictures.append(HtmlReportSection.from_picture("Time against bytes", plot.title, png))
+    answer = HtmlReportSection.from_table(build_target_answer(costs))
+    atomic_write(folder / HTML_FILE, page(title, [], [answer, *pictures]).encode())
+    return [
+        replace(section, leads=True) for section in (HtmlReportSection.from_table(build_target_table(costs)), *pictures)
+    ]

@@ -1,0 +1,112 @@
+"""The table and the scatter plot of what it costs to reach a target."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from math import isfinite
+
+from fedsim.analysis.results.run_set import UNRELIABLE, note_training_examples
+from fedsim.analysis.results.target_costs import CostRow, TargetCosts
+from fedsim.analysis.results.x_axis import TIME_AXIS
+from fedsim.analysis.views.chart import AxisOptions, Line, Plot
+from fedsim.analysis.views.table import Table
+from fedsim.core.wording import count_noun
+from fedsim.metrics.validity import NOT_MEASURED
+
+NOT_REACHED = "not reached"
+_KEY = re.compile(r"(?:^|(?<=, ))[\w.]+(?==)")
+
+
+def build_target_table(costs: TargetCosts) -> Table:
+    """Return a row for each setting and method, the soonest first."""
+    rows = costs.ranked
+    names = _shorten_settings(costs)
+    columns = {}
+    if any(names):
+        columns["setting"] = [names[row.setting] for row in rows]
+    columns["method"] = [row.method.title for row in rows]
+    stub = len(columns)
+    columns["reached"] = [f"{row.num_reached}/{len(row.costs)}" for row in rows]
+    columns["rounds"] = [_format_rounds(row) for row in rows]
+    if any(isfinite(row.median.virtual_s) for row in rows):
+        columns[_name_time(costs)] = [_format_amount(row.median.virtual_s) for row in rows]
+    columns["MB"] = [_format_amount(row.median.bytes / 1e6) for row in rows]
+    columns[""] = ["*" if costs.is_unbeaten(row) else "" for row in rows]
+    table = Table.from_columns(f"{_name_target(costs)} (median over seeds)", columns, _list_notes(costs))
+    return replace(table, stub=stub)
+
+
+def plot_target_costs(costs: TargetCosts) -> Plot | None:
+    """Return time against bytes, or None if no row has both. A line joins the unbeaten rows."""
+    rows = [row for row in costs.ranked if isfinite(row.median.bytes)]
+    if not rows:
+        return None
+    names = _shorten_settings(costs)
+    front = [*filter(costs.is_unbeaten, rows)]
+    lines = []
+    if len(front) > 1:
+        lines.append(Line(*_locate(costs, front), "unbeaten", style=None))
+    for name, style in {row.method.name: row.method.style for row in rows}.items():
+        own = [row for row in rows if row.method.name == name]
+        texts = [re.sub(f"{_KEY.pattern}=", "", names[row.setting]) for row in own]
+        lines.append(Line(*_locate(costs, own), name, style, marker="o", texts=texts))
+    title = _name_target(costs)
+    if keys := _KEY.findall(names[rows[0].setting]):
+        title += f", by {', '.join(keys)}"
+    megabytes, times = _locate(costs, rows)
+    x = AxisOptions("MB sent", is_log=max(megabytes) > 10 * min(megabytes) > 0)
+    y = AxisOptions(_name_time(costs) if costs.has_clock else "rounds", is_log=max(times) > 10 * min(times) > 0)
+    return Plot(title, x, y, lines)
+
+
+def _locate(costs: TargetCosts, rows: list[CostRow]) -> tuple[list[float], list[float]]:
+    return [row.median.bytes / 1e6 for row in rows], [*map(costs.get_time, rows)]
+
+
+def _name_target(costs: TargetCosts) -> str:
+    metric = costs.target.metric
+    title = costs.runs.get_title(metric) + note_training_examples(metric, costs.runs.runs)
+    return f"Cost of reaching {title} {'≥' if costs.is_upward else '≤'} {costs.target.value:.10g}"
+
+
+def _name_time(costs: TargetCosts) -> str:
+    return "simulated s" + (UNRELIABLE if costs.runs.find_doubts(TIME_AXIS) else "")
+
+
+def _shorten_settings(costs: TargetCosts) -> dict[str, str]:
+    """Cut each dotted key to its last part, unless two keys share that."""
+    ends = {key: key.rpartition(".")[2] for setting in costs.settings for key in _KEY.findall(setting)}
+    uses = Counter(ends.values())
+    short = {key: end if uses[end] == 1 else key for key, end in ends.items()}
+    return {setting: _KEY.sub(lambda key: short[key[0]], setting) for setting in costs.settings}
+
+
+def _format_rounds(row: CostRow) -> str:
+    if not row.is_measured:
+        return NOT_MEASURED
+    return f"{row.median.rounds:,.10g}" if row.median.is_reached else NOT_REACHED
+
+
+def _format_amount(value: float) -> str:
+    if not isfinite(value):
+        return "–"
+    return f"{value:,.0f}" if value >= 99.95 else f"{value:#.3g}"
+
+
+def _list_notes(costs: TargetCosts) -> Iterator[str]:
+    if any(map(costs.is_unbeaten, costs.rows)):
+        yield f"*: no other row beats it in both {'time' if costs.has_clock else 'rounds'} and MB."
+    if any(row.num_reached < len(row.costs) for row in costs.rows):
+        yield "A seed that misses the target counts as infinite."
+    runs = costs.runs.runs
+    if unfinished := sum(not run.succeeded for run in runs):
+        yield f"Failed, diverged or unfinished: {count_noun(unfinished, 'run')}, counted up to their last evaluation."
+    steps = (run.get_value("evaluate.every") or "" for run in runs)
+    if (every := max((int(step) for step in steps if step.isdecimal()), default=1)) > 1:
+        yield f"The model is evaluated every {every} rounds, so it may have reached the target earlier."
+    if doubts := costs.runs.find_doubts(TIME_AXIS):
+        reason = next(iter(doubts.values()))
+        yield f"The time is unreliable in {len(doubts)} of {len(runs)} runs; in the first, {reason}."

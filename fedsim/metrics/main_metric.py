@@ -1,0 +1,81 @@
+"""Choose a study's main metric, by which it is tuned, ranked and plotted unless the user names another."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from fedsim.metrics.catalog import read_catalog
+from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
+from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.validity import is_global_model_untrained
+
+_PER_CLIENT_SCORE = re.compile(r"(client|cluster_client|personal|last_seen)_|group_(?!weight|participation)\w+\.")
+
+
+class _Run(NamedTuple):
+    """What the choice needs of a run. `own_score` is the metric of its personal or clustered models, if any."""
+
+    own_score: str
+    has_client_score: bool
+    has_test_score: bool
+
+
+def choose_main_metric(summaries: Iterable[object], reported: Collection[str] = ()) -> str | None:
+    """Return the task's test score, or the clients' mean score if personal or clustered models are compared.
+
+    The clients' score is chosen only if at least as many runs have it. `reported` holds the runs' metrics, and is
+    needed only while none of them has ended. The result is None if they have no score.
+
+    >>> choose_main_metric([{"final": {"test_loss": 0.4, "test_mae": 0.2, "client_mae_mean": 0.1}}])
+    'test_mae'
+    """
+    ended = [summary for summary in summaries if _get_section(summary, "final")]
+    ended = ended or [{"final": dict.fromkeys(reported)}]
+    runs = [_describe_run(summary) for summary in ended if not _is_plain_gossip(summary)]
+    # A run without personal models answers `personal_*` with its `client_*`, so that name suits both.
+    own_score = max((run.own_score for run in runs), default="")
+    if own_score and sum(run.has_client_score for run in runs) >= sum(run.has_test_score for run in runs):
+        return own_score
+    names = {name for summary in ended for name in _get_section(summary, "final")}
+    catalog = read_catalog(ended)
+    scores = sorted(
+        name for name in names - {*MAIN_METRICS} if name.startswith("test_") and catalog.define(name).better
+    )
+    return next((name for name in ("test_accuracy", *scores, *MAIN_METRICS) if name in names), None)
+
+
+def mark_training_score(metric: str, summaries: Iterable[object]) -> str:
+    """Return a suffix for the title of a metric that one of the runs measured on training examples, or else ""."""
+    if metric == "client_updates" or not _PER_CLIENT_SCORE.match(metric):
+        return ""
+    on_training = any(_get_section(summary, "judged").get("on") == ON_TRAINING_EXAMPLES for summary in summaries)
+    return ", on training examples" if on_training else ""
+
+
+def _is_plain_gossip(summary: object) -> bool:
+    # Gossip's clients hold models of their own, but aim at a common one.
+    is_gossip = not _get_section(summary, "final").keys().isdisjoint(("node_loss_mean", "consensus_distance"))
+    return is_gossip and "personal" not in _get_section(summary, "method")
+
+
+def _describe_run(summary: object) -> _Run:
+    final = _get_section(summary, "final")
+    is_untrained = is_global_model_untrained(summary)
+    if is_untrained and _get_section(summary, "judged").get("on") == SHARED_TEST_SET:
+        # Views show these scores as the run's test scores.
+        return _Run("", has_client_score=False, has_test_score=True)
+    personal = _find_mean("personal_", final)
+    shared = _find_mean("client_", final)
+    clustered = shared if any(name.startswith("cluster_") for name in final) else ""
+    return _Run(personal or clustered, has_client_score=bool(personal or shared), has_test_score=not is_untrained)
+
+
+def _find_mean(prefix: str, names: Iterable[str]) -> str:
+    return next((name for name in names if name.startswith(prefix) and name.endswith("_mean")), "")
+
+
+def _get_section(summary: object, key: str) -> Mapping[str, object]:
+    section = summary.get(key) if isinstance(summary, Mapping) else None
+    return section if isinstance(section, Mapping) else {}
