@@ -131,6 +131,8 @@ class Card:
     intervals: Literal["separate", "simultaneous"] = field(default="separate", metadata=ADDED_LATER)
     """`simultaneous` widens the intervals of differences by Bonferroni's correction for the number of entries, so that
     those of one setting and metric hold together with 95 %. Claims and the winner then rest on them."""
+    tuned_in: NonEmptyText | None = field(default=None, metadata=ADDED_LATER)
+    """The card whose tuning chose the settings of these entries. Tables name it instead of calling them not tuned."""
 
     @property
     def shown_columns(self) -> tuple[str, ...]:

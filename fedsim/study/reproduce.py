@@ -46,6 +46,7 @@ from fedsim.study.cards.added_methods import (
 from fedsim.study.cards.journal import CardJournal, Part
 from fedsim.study.cards.provenance import DataHashes
 from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
+from fedsim.study.cards.recorded_runs import keep_recorded_runs, note_earlier_tuning
 from fedsim.study.compare import ComparisonPlan, list_settings, plan_comparison, run_comparison, write_results
 from fedsim.study.run_execution import open_study_folder
 from fedsim.study.runner import StudyRunner
@@ -228,6 +229,7 @@ def reproduce(
     tune: Sequence[str] = (),
     only: Sequence[str] = (),
     record: str | Path | None = None,
+    baseline: str | None = None,
 ) -> PaperReproductionResult:
     """Run a paper's experiment from its card file, test the paper's claims, and write the verdicts, plots and report.
 
@@ -246,6 +248,7 @@ def reproduce(
     only : the entries, settings and seeds (`seed=2`) to train, or `tuning` for the trials alone. The others count if
         they have finished before.
     record : a file to which each finished run is added. The runs in it are not trained again.
+    baseline : the entry that the others are compared with. The default is the card's.
 
     Raises
     ------
@@ -265,7 +268,7 @@ def reproduce(
     file = None if record is None else resolve_path(record)
     shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
     release = find_earlier_release(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
-    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, release=release)
+    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, release=release, baseline=baseline)
     runs = study.list_runs()
     added_runs = [run for run in runs if run.entry in added]
     card = mark_oracles(card, added_runs, report)
@@ -292,6 +295,10 @@ def reproduce(
         )
         with journal.progress.reporting():
             comparisons = run_comparison(study, runner, card.last, card.metrics, on_result)
+        keep_recorded_runs(folder, journal.recalled if added else ())
+        if card.tuned_in is not None:
+            names = {name for part in study.parts for label, name in part.names.items() if label not in added}
+            note_earlier_tuning(folder, card.tuned_in, names)
         simultaneous = card.intervals == "simultaneous"
         comparisons = {setting: replace(one, simultaneous=simultaneous) for setting, one in comparisons.items()}
         outcomes = [entry.outcome for comparison in comparisons.values() for entry in comparison.entries]
@@ -305,6 +312,8 @@ def reproduce(
         hours = max(hours, sum(run.seconds for run in journal.used.values()) / 3600 / cores)
         changed = [*map(_format_scenario_override, overrides)]
         changed += [] if seeds is None else [f"seeds {', '.join(map(str, study.seeds))}"]
+        if baseline is not None:
+            changed.append(f"baseline {baseline}")
         result = PaperReproductionResult(
             name=path.stem,
             card=card,
@@ -330,6 +339,7 @@ def plan_card(
     tune: Sequence[str] = (),
     overrides: Overrides = (),
     release: str | None = None,
+    baseline: str | None = None,
 ) -> ComparisonPlan:
     """Return the comparison that a card runs. The entries in `added` try the grid in `tune`.
 
@@ -340,7 +350,7 @@ def plan_card(
     return plan_comparison(
         scenario,
         resolve_seeds((scenario.seeds or card.seeds) if seeds is None else seeds, scenario.seed),
-        card.baseline,
+        baseline or card.baseline,
         None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
         request and continue_as(request, release),
         loads_data=True,

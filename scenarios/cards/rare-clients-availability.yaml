@@ -28,4 +28,5 @@ across:
 
 card:
   title: Corrections for rare clients at other mean availabilities, on Fashion-MNIST
+  tuned_in: rare-clients-fashion
   hours: {full: 0.3, quick: 0.01}

@@ -56,5 +56,6 @@ card:
   claims:
     - {says: Gossip beats FedAvg's average model, of: Gossip with balance, above: FedAvg with average}
     - {says: Gossip beats FedAU's average model, of: Gossip with balance, above: FedAU with average}
+  tuned_in: rare-clients
   hours: {full: 0.5, quick: 0.01}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1}

@@ -55,5 +55,6 @@ card:
     - {says: FedVARP beats FedAvg, of: FedVARP, above: FedAvg}
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
+  tuned_in: rare-clients-fashion
   hours: {full: 0.2, quick: 0.01}
   quick: {across: null, rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1}

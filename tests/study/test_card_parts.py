@@ -205,7 +205,7 @@ def test_hours_include_parts_that_ran_elsewhere(shipped):
 
 def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipped, capsys):
     write_data("copy.npz", shuffle=1)
-    command = "reproduce tiny.yaml --add ./mine.py:Mine --only often --set data.path=copy.npz --parallel 1"
+    command = "reproduce tiny.yaml --add ./mine.py:Mine --only often --set data.path=copy.npz --parallel 1 --details"
     assert main(command.split()) == 0
     assert list_trained() == ["mine"] * 4
     tables = json.loads(Path("runs/cards/tiny/card.json").read_text())["tables"]
@@ -213,7 +213,7 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     assert (tuple(plain), tuple(stale)) == shipped.summary_tables[0].rows
     assert [mine[1], *mine[3:]] == [plain[1], *plain[3:]]
     printed = capsys.readouterr()
-    assert "Mine & " in printed.out
+    assert "Mine & " in Path("runs/cards/tiny/card.tex").read_text()
     assert printed.err.index("planning") < printed.err.index("expected time")
     assert printed.err.index("expected time") < printed.err.index("card's average") < printed.err.index(" left")
     assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
@@ -245,7 +245,7 @@ def test_second_metric_gets_the_paired_differences_that_it_would_as_the_first(sh
     assert result.tables[-1].rows == (("stale", *(table.rows[1][2] for table in shipped.summary_tables)),)
 
 
-@pytest.mark.parametrize(("oracles", "marked"), [("[stale]", ["stale", "fedstale"]), ("[]", [])])
+@pytest.mark.parametrize(("oracles", "marked"), [("[stale]", ["stale", "FedStale"]), ("[]", [])])
 def test_added_method_that_reads_the_probabilities_joins_the_oracles(shipped, oracles, marked):
     added = ["fedstale", "fedstale:probabilities=estimated"]
     result, messages = run(f"card.oracles={oracles}", add=added, only=ONE_CELL)

@@ -15,8 +15,11 @@ from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.html import HtmlReportSection, page
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.results.facts import GENERAL, list_caveats
+from fedsim.analysis.results.target_costs import TargetCosts
+from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.card import stack_for_paper
-from fedsim.analysis.views.chart import name_methods
+from fedsim.analysis.views.chart import drop_notes, name_methods
+from fedsim.analysis.views.comparison import select_main_panels
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
@@ -55,8 +58,14 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
     sections = [*map(HtmlReportSection.from_table, tables), *write_tuning_report(folder, result.comparisons)]
     sections += [HtmlReportSection.from_table(result.runs_table), HtmlReportSection("How to reproduce", command)]
+    sections += [replace(HtmlReportSection.from_table(table), leads=True) for table in result.verdict_tables]
+    target = result.comparison.requested_target
+    sections += write_target_files(folder, title, target and TargetCosts(result.results, target))
     panels = name_methods(result.panels, result.comparison._results.methods)
     atomic_write(folder / HTML_FILE, page(title, panels, sections).encode())
+    if "" in result.comparisons:
+        panels = select_main_panels(panels)
     if panels:
-        atomic_write(folder / PNG_FILE, render_panels_png(title, panels))
+        figures.write_caption(folder / SVG_FILE, panels)
+        atomic_write(folder / PNG_FILE, render_panels_png(title, drop_notes(panels)))
         atomic_write(folder / SVG_FILE, figures.render_vector_figure(title, panels, "svg"))

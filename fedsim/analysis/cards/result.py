@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from math import isfinite
 from pathlib import Path
@@ -16,6 +16,7 @@ from fedsim.analysis.cards.claims import (
     check_rounds_to_target_claim,
 )
 from fedsim.analysis.cards.records import RunRecord
+from fedsim.analysis.cards.verdicts import Verdict, build_verdict_tables, judge_added_methods
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.results.facts import Settings, explain_zero_gap
 from fedsim.analysis.results.methods import add_setting
@@ -104,6 +105,19 @@ class PaperReproductionResult:
             for setting, comparison in self.comparisons.items()
             if claim.setting in (None, setting)
         )
+
+    @cached_property
+    def verdicts(self) -> list[Verdict]:
+        """How each added method compares with the baseline and the card's best method, in each setting."""
+        if not self.added:
+            return []
+        settings = self.comparisons.items()
+        return [one for setting in settings for one in judge_added_methods(self.card, *setting, self.added)]
+
+    @property
+    def verdict_tables(self) -> list[Table]:
+        """The `verdicts` of each added method."""
+        return [*build_verdict_tables(self.card, self.comparisons, self.verdicts)]
 
     @cached_property
     def published_values(self) -> list[dict[str, Any]]:
@@ -246,6 +260,7 @@ class PaperReproductionResult:
             "tables": [*self._describe_tables()],
             "published": self.published_values,
             "added": self.added,
+            "verdicts": [*map(asdict, self.verdicts)],
             "not_run": self.not_run,
             "seeds": self.comparison.seeds,
             "runs": [_describe_record(record) for record in self.records],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -59,6 +60,13 @@ def reproduce(
         Path | None,
         typer.Option(metavar="FILE", help="Add each finished run to this file, and do not train those that it has."),
     ] = None,
+    baseline: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="The entry that the others are compared with; default the card's."),
+    ] = None,
+    details: Annotated[
+        bool, typer.Option("--details", help="With --add, also print each run, all tables and the card's claims.")
+    ] = False,
 ) -> None:
     """Reproduce a paper's experiment and report whether each claim holds, fails, or is undecided with these seeds.
 
@@ -83,11 +91,11 @@ def reproduce(
             "name the paper experiment (card) to reproduce; `fedsim reproduce --list` shows the choices"
         )
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
-    from fedsim.analysis.results.facts import GENERAL, list_caveats
     from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.run_folder.discovery import list_runs
     from fedsim.study.reproduce import load_paper_reproduction_card
     from fedsim.study.reproduce import reproduce as run
+    from fedsim.study.run_warnings import leave_limits_to_result
     from fedsim.study.seeds import parse_seeds
 
     if not quiet:
@@ -95,7 +103,8 @@ def reproduce(
             load_paper_reproduction_card(card, collect_scenario_overrides(set_, device), quick=quick)
         )
         typer.echo("loading the data and planning the runs, which can take minutes for a large card", err=True)
-    with exit_on_interrupt_signal():
+    is_brief = bool(add) and not details
+    with exit_on_interrupt_signal(), leave_limits_to_result():
         result = run(
             card,
             collect_scenario_overrides(set_, device),
@@ -104,22 +113,15 @@ def reproduce(
             out=out,
             overwrite=overwrite,
             parallel=parallel,
-            on_result=None if quiet else _print_run_with_folder,
+            on_result=None if quiet or is_brief else _print_run_with_folder,
             on_progress=None if quiet else partial(typer.echo, err=True),
             add=add or (),
             tune=tune or (),
             only=only or (),
             record=record,
+            baseline=baseline,
         )
-    if not quiet or add:
-        for table in result.summary_tables if quiet else result.tables[1:]:
-            typer.echo(f"\n{table.as_text()}")
-    if not quiet:
-        for note in list_caveats(result.results, GENERAL):
-            typer.echo(note)
-    if add:
-        typer.echo(f"\n{(result.folder / TEX_FILE).read_text('utf-8')}")
-    _print_claim_verdicts(result)
+    _print_results(result, quiet=quiet, is_brief=is_brief)
     if result.not_run:
         typer.echo(
             f"\n{sum(map(len, result.not_run.values()))} compared runs are left for other parts; {JSON_FILE} lists them"
@@ -131,6 +133,36 @@ def reproduce(
         print_failed_or_empty_runs(replace(comparison, entries=runs), setting and f", {setting}")
     if not quiet and list_runs(result.folder, 1):
         end_study(result.folder)
+
+
+def _print_results(result: PaperReproductionResult, *, quiet: bool, is_brief: bool) -> None:
+    from fedsim.analysis.render.text import render_text, wrap_line
+    from fedsim.analysis.results.facts import GENERAL, list_caveats
+    from fedsim.analysis.results.limits import list_limits
+    from fedsim.cli.study.compare import ANSWER_WIDTH
+
+    if is_brief:
+        main_columns = itemgetter(0, 1, 2, -1)
+        for table in result.summary_tables:
+            brief = replace(
+                table, header=main_columns(table.header), rows=tuple(map(main_columns, table.rows)), notes=()
+            )
+            typer.echo(f"\n{render_text(brief, ANSWER_WIDTH)}")
+        notes = list_caveats(result.results, result.card.shown_columns[0], GENERAL)
+    elif result.added or not quiet:
+        for table in result.tables[1:]:
+            typer.echo(f"\n{table.as_text()}")
+        notes = list_caveats(result.results, GENERAL)
+    else:
+        notes = tuple(list_limits(result.results))
+    for note in notes:
+        typer.echo("\n".join(wrap_line(f"  {note}", ANSWER_WIDTH, "    ")))
+    if not is_brief:
+        _print_claim_verdicts(result)
+    for table in result.verdict_tables:
+        typer.echo(f"\n{render_text(table, ANSWER_WIDTH)}")
+    if is_brief:
+        typer.echo("  --details prints the other metrics and the card's claims.")
 
 
 def _print_run_with_folder(run: ComparedRun) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -14,6 +15,9 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.metrics import MetricsConfig
 from fedsim.scenario import Scenario, Variant, override, parse_yaml_text
 from fedsim.scenario.card import Card
+from fedsim.scenario.checks.warnings import find_setting_warnings
+from fedsim.scenario.paper_names import find_method_parts, format_method_name
+from fedsim.study.compared_methods import name_entries
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.runner import StudyRunner
 from fedsim.study.search.tuning_options import CandidateValues, qualify_key
@@ -24,6 +28,8 @@ from fedsim.study.strategy_lists import (
     parse_strategies,
 )
 from fedsim.system.signals import StopSignals
+
+log = logging.getLogger(__name__)
 
 _CHECKED_ROUNDS = 2
 _OBJECTIVE_OPTIONS = ("weights", "server_weight_decay")
@@ -52,14 +58,35 @@ def add_methods(scenario: Scenario, methods: Sequence[str], report: Callable[[st
             if key in entry or serialize_config_value(getattr(strategy, option, None)) == value:
                 continue
             try:
-                extended = _append_entry(scenario, entry | {key: value})
+                _append_entry(scenario, entry | {key: value})
             except ScenarioError:
                 report(f"{entry['name']} cannot take `{option}: {value}`, which all of the card's entries have")
             else:
                 entry[key] = value
                 report(f"{entry['name']} takes `{option}: {value}` from the card's entries")
+        entry["label"] = _name_method(scenario, strategy, options)
+        extended = _append_entry(scenario, entry)
+        position = f"compare.{len(get_compared_methods_by_label(scenario))}."
+        for warning in find_setting_warnings(extended):
+            if warning.key.startswith(position):
+                log.warning("--add %s: %s: %s", entry["name"], warning.key.removeprefix(position), warning.message)
         scenario = extended
     return scenario
+
+
+def _name_method(card: Scenario, strategy: Any, options: dict[str, str]) -> str:
+    """Return a method's name in its paper, with the options on the command line. No entry of the card has it."""
+    entries = get_compared_methods_by_label(card)
+    scenarios = {
+        label: entry.scenario if isinstance(entry, Variant) else replace(card, strategy=entry)
+        for label, entry in entries.items()
+    }
+    taken = name_entries(card, entries, scenarios, (), ()).values()
+    part = find_method_parts(replace(card, strategy=strategy))["strategy"]
+    name = format_method_name({"strategy": part}, part["options"], [*map(" = ".join, options.items())])
+    while name in taken:
+        name += " (added)"
+    return name
 
 
 def _list_strategies(scenario: Scenario) -> dict[str, Any]:

@@ -60,7 +60,7 @@ class Part:
 class CardJournal:
     """The `Journal` of `fedsim reproduce`. Every finished run is recorded in the output folder, and in `file`.
 
-    `used` collects the records of the runs in the results.
+    `used` collects the records of the runs in the results, and `recalled` the compared runs that a record replaced.
     """
 
     def __init__(self, card: Card, part: Part, folder: Path, file: Path | None, report: Callable[[str], None]) -> None:
@@ -70,6 +70,7 @@ class CardJournal:
         self.data_hashes = DataHashes()
         self.progress = Progress(report, 0)
         self.used: dict[RecordKey, RunRecord] = {}
+        self.recalled: list[tuple[PlannedRun, RunResult]] = []
         self._loader = SequentialScenarioRunner(get_stop_signals())
         self._commit = read_commit()
         self._files = {path: read_records(path) for path in (folder / RECORDS_FILE, file) if path is not None}
@@ -146,7 +147,10 @@ class CardJournal:
         nowhere = job.folder.with_name(f"{job.folder.name}-absent")
         if record is not None:
             self.used[record.key] = record
-            return _mark_estimate(record.as_result(nowhere), run)
+            result = _mark_estimate(record.as_result(nowhere), run)
+            if run.trial is None:
+                self.recalled.append((run, result))
+            return result
         if not is_selected:
             return RunResult(nowhere, NOT_RUN, was_reused=True, curves={})
         self.progress.add(job.folder, run.scenario.rounds, resumes=not job.overwrite)

@@ -1,0 +1,91 @@
+"""Judge the methods that were added to a card, against its baseline and against the best of its own methods."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from fedsim.analysis.results.compared import ComparisonStatistics
+from fedsim.analysis.results.paired_statistics import PairedDifference, compute_extra_rounds_to_target
+from fedsim.analysis.run_result import NOT_RUN
+from fedsim.analysis.views.card import read_rounds_to_target, read_values
+from fedsim.analysis.views.cells import format_difference_with_interval
+from fedsim.analysis.views.table import Table
+from fedsim.analysis.views.verdict import judge, widen
+from fedsim.scenario.card import Card
+from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """An added `method` against a `rival`, both by label. `verdict` is better, worse or undecided."""
+
+    setting: str
+    method: str
+    rival: str
+    role: str
+    metric: str
+    difference: PairedDifference
+    level: float
+    verdict: str
+
+
+def judge_added_methods(
+    card: Card, setting: str, comparison: ComparisonStatistics, added: Sequence[str]
+) -> Iterator[Verdict]:
+    """Yield the verdicts of one setting, in the card's first metric."""
+    metric = card.shown_columns[0]
+    at = None if card.columns else card.claims[0].at
+    runs = comparison._results.runs
+    better = "lower" if metric == ROUNDS_TO_TARGET else runs.catalog.define(metric).better
+    # The same seeds choose the best rival, so the intervals must cover every rival that they could have chosen.
+    paired = widen(
+        comparison._pair(partial(read_values, comparison, metric, at=at)), len(added) * (len(comparison.labels) - 1)
+    )
+    begun = [run for run in comparison.entries if run.outcome.status != NOT_RUN]
+    seeds = {label: {run.seed for run in begun if run.label == label} for label in comparison.labels}
+    roles = {comparison.baseline: ["baseline"]}
+    means = {
+        label: mean.mean
+        for label, mean in paired.intervals.items()
+        if label not in (*added, *card.oracles) and mean.count == len(seeds[label]) > 0
+    }
+    if means and better:
+        choose = max if better == "higher" else min
+        best = choose(means, key=means.__getitem__)
+        is_recorded = any(run.label == best and run.outcome.curves is not None for run in begun)
+        roles.setdefault(best, []).append("best recorded" if is_recorded else "best of the card")
+    for label in added:
+        for rival, role in roles.items():
+            shared = seeds[label] & seeds[rival]
+            if rival == label or not shared:
+                continue
+            difference = replace(paired, baseline=rival).differences[label]
+            if metric == ROUNDS_TO_TARGET:
+                own = read_rounds_to_target(comparison, label, rival)
+                other = read_rounds_to_target(comparison, rival, label)
+                difference = compute_extra_rounds_to_target(own, other, level=paired.level)
+            side = "" if runs.find_doubts(metric) else judge(difference, better, len(shared))
+            yield Verdict(setting, label, rival, ", ".join(role), metric, difference, paired.level, side or "undecided")
+
+
+def build_verdict_tables(
+    card: Card, comparisons: Mapping[str, ComparisonStatistics], verdicts: Sequence[Verdict]
+) -> Iterator[Table]:
+    """Yield a table for each added method that has run."""
+    for label in dict.fromkeys(verdict.method for verdict in verdicts):
+        own = [verdict for verdict in verdicts if verdict.method == label]
+        results = comparisons[own[0].setting]._results
+        columns = {"setting": [one.setting for one in own]} if own[0].setting else {}
+        columns["against"] = [f"{results.titles[one.rival]} ({one.role})" for one in own]
+        stub = len(columns)
+        columns["difference"] = [format_difference_with_interval(one.difference, one.metric) for one in own]
+        columns["seeds"] = [str(one.difference.count) for one in own]
+        columns["verdict"] = [one.verdict for one in own]
+        name = results.titles[label]
+        notes = [f"The 95 % intervals of a setting hold together over all {len(results.groups)} methods."]
+        if label in card.oracles:
+            notes.append(f"{name} reads the true probabilities, which its rivals may have to estimate.")
+        title = f"Verdict on {name}: {results.get_title(own[0].metric)}"
+        yield replace(Table.from_columns(title, columns, notes), stub=stub, prose=1)
