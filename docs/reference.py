@@ -308,12 +308,12 @@ def _format_sections(key: str, top: Node, definitions: Node, documented: dict[st
 def _format_choices(path: str, choices: Sequence[Node], definitions: Node) -> Iterator[str]:
     """Yield the paragraphs for all choices of one scenario key, such as all datasets.
 
-    An option that many choices define in the same way is documented once, in a table of common keys.
+    An option that several choices define in the same way is documented once, in a table of common keys.
     """
     rows = [_format_rows(choice, definitions) for choice in choices]
     common: dict[str, str] = {}
     for (key, row), count in Counter(item for choice_rows in rows for item in choice_rows.items()).most_common():
-        if count >= max(2, len(choices) / 4):
+        if count >= 2:
             common.setdefault(key, row)
     if common:
         yield f"## Common keys of `{path}`\n"
