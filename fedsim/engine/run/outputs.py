@@ -83,7 +83,9 @@ class RunOutputs:
         if self.backup is None:
             describe_population(experiment, folder.path)
         self.warm_start = check_warm_start(experiment, is_remote=self._destination is not None)
-        seen = list_seen_examples(experiment.data, self.warm_start.seen if self.warm_start else None)
+        seen = list_seen_examples(
+            experiment.scenario, experiment.data, self.warm_start.seen if self.warm_start else None
+        )
         self._preprocessing = build_record(experiment), seen
         if self.backup is None:
             write_preprocessing(folder.path, *self._preprocessing)

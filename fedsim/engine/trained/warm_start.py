@@ -13,12 +13,14 @@ import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.config.serialization import matches_stored_config
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned, get_catalog
 from fedsim.data.plugin import get_split_seed_key
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.trained.record import describe_data
 from fedsim.engine.trained.seen_examples import (
+    HELD_OUT,
     OWN,
     TEST,
     VALIDATION,
@@ -33,15 +35,26 @@ from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preproces
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.plugin_files import is_unchanged
-from fedsim.scenario import from_dict, to_mapping
+from fedsim.scenario import Scenario, from_dict, to_mapping
 from fedsim.task import losses
 
-_TEST_KEYS = ("test_fraction", "test_path", "split_by", "order", "client", "label", "missing")
+_TEST_KEYS = (
+    "test_fraction",
+    "test_rows",
+    "test_after",
+    "test_path",
+    "split_by",
+    "order",
+    "client",
+    "label",
+    "missing",
+)
 _OWN_KEYS = ("test_per_client", "clients", "partition")
 _ON_CLUSTER = (
     "a study on a cluster gets only these weights, so it cannot tell whether they have seen the test set, and no "
     "epsilon covers them; to check, run one round of each seed on your own machine"
 )
+_NO_RUN = "they are not in the folder of their run"
 _NEW_TEST_SET = (
     "`data.test_split_seed` keeps a split only for the same rows in the same order, so give a test set that it has "
     "not seen (`data.test_path`, or `x_test` of arrays)"
@@ -57,21 +70,24 @@ class WarmStart:
     seen : the examples that the source's weights have seen, if they are known.
     leak : why the run's scores may be too good.
     differences : all other warnings.
+    unchecked : why a leak may have been missed.
     """
 
     folder: Path
     seen: SeenExamples | None
     leak: str | None
     differences: tuple[str, ...] = ()
+    unchecked: str | None = None
 
     @property
     def warnings(self) -> list[str]:
         """The lines to show before training."""
-        return [f"model.init: warning: {text}" for text in (self.leak, *self.differences) if text]
+        return [f"model.init: warning: {text}" for text in (self.leak, self.unchecked, *self.differences) if text]
 
     def summarize(self) -> Summary:
         """Return the section of the summary."""
-        return {WARM_START: {"source": str(self.folder)} | ({"unreliable": self.leak} if self.leak else {})}
+        section = {"source": str(self.folder), "unreliable": self.leak, "unchecked": self.unchecked}
+        return {WARM_START: {key: text for key, text in section.items() if text}}
 
 
 def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | None:
@@ -79,34 +95,78 @@ def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | 
     folder = find_source_run(experiment.scenario.model, experiment.scenario.folder)
     if folder is None:
         weights = (Path(file.path) for file in experiment.inputs if file.key[:2] == ("model", "init"))
-        if is_remote and (path := next(weights, None)) and path.suffix == ".npz":
-            return WarmStart(path.parent, None, None, (_ON_CLUSTER,))
+        if (path := next(weights, None)) and path.suffix == ".npz":
+            return WarmStart(
+                path.parent, None, None, unchecked=_ON_CLUSTER if is_remote else _describe_unchecked(_NO_RUN)
+            )
         return None
     try:
         source = RunMetadata.read(folder)
         record = read_preprocessing(folder)
         seen = SeenExamples.read(folder)
-        inherited = read_summary(folder).get(WARM_START, {}).get("unreliable")
+        inherited = read_summary(folder).get(WARM_START, {})
     except (ScenarioError, *METADATA_ERRORS):
-        return WarmStart(folder, None, None, (f"{folder} has no readable record of its data, so nothing is checked",))
-    if "model" not in record and (data := _load_data_again(source)) is not None:
+        return WarmStart(folder, None, None, unchecked=_describe_unchecked(f"{folder} has no readable record"))
+    if "model" not in record and (loaded := _load_data_again(source)) is not None:
+        scenario, data = loaded
         record = describe_data(data) | record
-        seen = list_seen_examples(data)
+        seen = list_seen_examples(scenario, data)
     own = describe_data(experiment.data)
     differences = list(_list_differences(record, own)) if record else []
     if experiment.privacy_ledger is not None:
         differences.append(f"epsilon does not cover what {folder} has learned from its data")
     scored = list_scored_examples(experiment.scenario, experiment.data)
+    is_same_data = _has_same_data(experiment, source)
     if scored is None or seen is None or _name_hashed_columns(record) != _name_hashed_columns(own):
-        leak = _compare_splits(experiment, source, inherited)
+        leak = _compare_splits(experiment, source, inherited.get("unreliable"))
     else:
+        # Releases before 0.10 recorded the examples of their held-out clients as trained.
+        if is_same_data and not inherited and not _list_split_changes(HELD_OUT, experiment, source):
+            scored.pop(HELD_OUT, None)
         part = next((part for part, examples in scored.items() if len(find_leaks(examples, seen))), None)
         leak = part and _describe_leak(part, experiment, source)
-    return WarmStart(folder, seen, leak, tuple(differences))
+    unchecked = None
+    obstacle = _find_obstacle(record, own, has_fingerprints=scored is not None and seen is not None)
+    # For the same data, the settings have shown whether the split is the same.
+    if not leak and obstacle and not is_same_data:
+        unchecked = _describe_unchecked(obstacle)
+    elif not leak and inherited.get("unchecked"):
+        unchecked = _describe_unchecked("their run began with weights that could not be checked")
+    return WarmStart(folder, seen, leak, tuple(differences), unchecked)
 
 
-def _load_data_again(source: RunMetadata) -> ClientData | None:
-    """Return the data of a run of an earlier release, unless they have changed or need its code."""
+def _has_same_data(experiment: Experiment, source: RunMetadata) -> bool:
+    """Return whether the runs have equal files and equal keys under `data`, except for the seed of the split."""
+    before, now = _list_data_files(experiment, source)
+    config = experiment.scenario.data
+    paths = [file.key[1] for file in experiment.inputs if file.key[0] == "data"]
+    has_same_keys = matches_stored_config(config, source.scenario["data"], [get_split_seed_key(config), *paths])
+    return has_same_keys and [*before.values()] == [*now.values()] and isinstance(experiment.data, Partitioned)
+
+
+def _find_obstacle(before: Mapping[str, Any], now: Mapping[str, Any], *, has_fingerprints: bool) -> str | None:
+    """Return why an example may have another fingerprint in the source, or none."""
+    if not has_fingerprints:
+        return "one of the runs has no record of its examples, as for data that are read on demand"
+    is_table = now["label"] is not None
+    if is_table != (before.get("label") is not None):
+        return "one run reads a table, and the other arrays or a frame"
+    if _name_hashed_columns(before) != _name_hashed_columns(now):
+        return "the runs read other columns, or only one cuts windows"
+    if not is_table and before.get("features") and now["features"] and _list_inputs(before) != _list_inputs(now):
+        return "the frames have other columns, or another order of them"
+    if before.get("bytes", False) != now["bytes"]:
+        return "one run reads bytes, and the other floats"
+    return None
+
+
+def _describe_unchecked(reason: str) -> str:
+    problem = f"cannot check whether these weights have seen this run's test examples, because {reason}"
+    return f"{problem}; make sure that they have not, or the scores are too good"
+
+
+def _load_data_again(source: RunMetadata) -> tuple[Scenario, ClientData] | None:
+    """Return the scenario and the data of an earlier release's run, unless the data have changed or need its code."""
     settings = source.scenario
     files = [file for file in source.inputs or () if file.key[0] == "data"]
     if settings["data"]["dataset"] not in get_catalog() or any(file.path.endswith(".py") for file in files):
@@ -118,7 +178,8 @@ def _load_data_again(source: RunMetadata) -> ClientData | None:
         kept["task"] = {"loss": loss}
     with suppress(ScenarioError), loading_saved_scenario(first_format=source.first_format):
         if all(map(is_unchanged, files)):
-            return from_dict(kept | {"model": "linear"}, folder=settings["folder"]).load_data()
+            scenario = from_dict(kept | {"model": "linear"}, folder=settings["folder"])
+            return scenario, scenario.load_data()
     return None
 
 
@@ -142,6 +203,8 @@ def _compare_splits(experiment: Experiment, source: RunMetadata, inherited: str 
     parts = [TEST] if scenario.validation is None else [VALIDATION]
     if experiment.data.own is not None and scenario.evaluate.clients is not None:
         parts.append(OWN)
+    if scenario.evaluate.held_out is not None:
+        parts.append(HELD_OUT)
     for part in parts:
         if {*before.values()} != {*now.values()} or _list_split_changes(part, experiment, source):
             return _describe_leak(part, experiment, source)
@@ -168,6 +231,8 @@ def _list_split_changes(part: str, experiment: Experiment, source: RunMetadata) 
             keys[f"data.{seed_key}"] = settings["seed"] if section.get(seed_key) is None else section[seed_key]
         if part != TEST:
             keys |= {"validation": settings.get("validation"), "seed": settings["seed"] if is_random else None}
+        if part == HELD_OUT:
+            keys |= {"evaluate.held_out": (settings.get("evaluate") or {}).get("held_out"), "seed": settings["seed"]}
         return keys
 
     now = read(to_mapping(experiment.scenario))
@@ -180,7 +245,7 @@ def _describe_leak(part: str, experiment: Experiment, source: RunMetadata) -> st
     is_same &= bool(now) or source.scenario["data"]["dataset"] == experiment.scenario.data.dataset
     changes = _list_split_changes(part, experiment, source)
     if part != TEST:
-        key = "validation" if part == VALIDATION else "data.test_per_client"
+        key = {VALIDATION: "validation", OWN: "data.test_per_client", HELD_OUT: "evaluate.held_out"}[part]
         remedy = f"train both runs with the same data, clients, `seed` and `{key}`"
     elif changes and is_same:
         settings = (f"`{key}: {json.dumps(value)}`" for key, value in changes.items())
