@@ -15,6 +15,7 @@ from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.events import Notice
+from fedsim.metrics.missing_tenths import describe_missing_tenths
 from fedsim.server.base import ServerState
 
 INCOMPLETE_MODEL_WARNING = (
@@ -99,6 +100,8 @@ class PersonalEvaluation(RoundFeature):
         elif missing := int((tests.num_examples == 0).sum()):
             text = f"{missing:,} of {len(tests.num_examples):,} clients have no test example and are not scored"
             self.loop.warn("unscored_clients", f"evaluate.clients: {text}")
+        if tenths := describe_missing_tenths("client", self.experiment.client_evaluation.description, {}):
+            self.loop.warn("unscored_tenths", f"evaluate.clients: tenths without a score (1 is the rarest): {tenths}")
 
     def explain_missing_private_parameters(self) -> str | None:
         """Return a note that the global model lacks the private parameters. If nothing else is scored, warn instead."""
