@@ -232,5 +232,5 @@ def test_a_model_that_needs_whole_ids_gets_the_remedy(lookup):
             f"    def forward(self, x):\n        return {lookup.format(ids)}\n"
         )
     with pytest.raises(ScenarioError, match=r"model.*\.long\(\)"):
-        build(AFTER, "./floats.py:Net")
-    build(AFTER, "./whole.py:Net")
+        build(AFTER, "./floats.py:Net", client={})
+    build(AFTER, "./whole.py:Net", client={})

@@ -110,7 +110,7 @@ def test_evaluated_clients_are_sampled_by_seed() -> None:
     assert other is not None
     np.testing.assert_array_equal(few.evaluator.clients, again.evaluator.clients)
     assert few.evaluator.clients.tolist() != other.evaluator.clients.tolist()
-    assert few.probabilities is None  # fewer than ten have no tenths
+    assert len(few.description["missing_tenths"]) >= 5
 
 
 def test_first_task_metric_names_client_metrics(tmp_path: Path) -> None:

@@ -5,14 +5,21 @@ import pandas as pd
 import pytest
 
 from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS
+from fedsim.cli import main
+from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.missing_tenths import NO_TEST_EXAMPLE, NOT_SAMPLED, describe_tenth
 from fedsim.participation.held_out_clients import draw_held_out_clients
-from tests.sequences.helpers import build
+from fedsim.scenario import dump
+from tests.sequences.helpers import build, scenario
 
 DATA = {"dataset": "table", "path": "train.csv", "test_path": "test.csv", "client": "user", "label": "y"}
-KEYS = {"participation": {"kind": "trace", "file": "log.csv", "round_s": 10}, "evaluate": {"clients": "all"}}
+KEYS = {
+    "client": {"local_steps": 1},
+    "participation": {"kind": "trace", "file": "log.csv", "round_s": 10},
+    "evaluate": {"clients": "all"},
+}
 RANKS = np.random.default_rng(0).permutation(40)
 
 
@@ -44,6 +51,17 @@ def test_tenths_equal_those_of_pandas(clients, held_out):
     }
     _, _, drawn = CLIENT_SCORE_PLOTS[1].compute(ClientScores.from_named_arrays(scores.to_named_arrays()), "client")
     assert drawn == pytest.approx([*means.dropna()])
+
+
+@pytest.mark.slow
+def test_the_run_and_its_table_say_why_a_tenth_is_missing(tmp_path, capsys):
+    (tmp_path / "s.yaml").write_text(dump(scenario(DATA, "mlp", **KEYS)))
+    assert main(["run", "s.yaml", "--out", "run"]) == 0
+    assert f"1, 2, 3, 4, 5: {NO_TEST_EXAMPLE}" in "".join(capsys.readouterr())
+    assert main(["table", "run", "--metric", "client_mse_p1"]) == 2
+    assert NO_TEST_EXAMPLE in " ".join("".join(capsys.readouterr()).split())
+    with pytest.raises(ScenarioError, match=rf"stop\.metric.*{NO_TEST_EXAMPLE}"):
+        evaluate(stop={"metric": "client_mse_p1", "patience": 1})
 
 
 def test_a_tenth_whose_metric_is_undefined_says_so():

@@ -72,6 +72,33 @@ def test_a_log_leaks_only_if_its_test_period_moves_back(fit):
     assert leak(fit(log, **FORECAST, test_fraction=0.5))
 
 
+def test_examples_that_cannot_be_compared_are_reported(fit, train, caplog, capsys):
+    def unchecked(run):
+        return run.summary["warm_start"].get("unchecked")
+
+    fit(LOG, {}, features=["heat"])
+    np.savez("rows.npz", x=LOG[["heat"]], y=LOG.risk == "low")
+    arrays = {"data": {"dataset": "npz", "path": "rows.npz", "clients": 3}}
+    assert unchecked(train(WARM | arrays, PLAIN)) in caplog.text
+    assert unchecked(train(WARM | arrays | {"model.init": "runs/1"}, PLAIN))
+    assert unchecked(train(WARM | arrays | {"model.init": shutil.copy("runs/0/params.npz", "copy.npz")}, PLAIN))
+    LOG.rename(columns={"heat": "warmth"}).to_csv("renamed.csv", index=False)
+    assert unchecked(fit(LOG, path="renamed.csv", features=["warmth"]))
+    assert not unchecked(fit(make_log(1), features=["heat"]))
+    capsys.readouterr()
+    assert main(["table", "runs/1"]) == 0
+    assert "model.init" in capsys.readouterr().out
+
+
+def test_held_out_clients_must_be_new_to_the_source(fit):
+    held_out = {"evaluate": {"held_out": 0.3, "clients": "all"}}
+    fit(LOG, {})
+    fit(LOG, held_out)
+    assert "evaluate.held_out" in leak(fit(LOG, WARM | held_out))
+    assert leak(fit(LOG, WARM | held_out | {"model.init": "runs/2"}))
+    assert not leak(fit(LOG, WARM | held_out | {"model.init": "runs/1"}, divide_by=2))
+
+
 def test_other_columns_classes_and_scaling_are_named(fit, caplog):
     fit(LOG, {})
     fit(LOG.replace("low", "mild"), features=["mode", "heat"], divide_by=2)

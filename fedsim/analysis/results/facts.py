@@ -27,11 +27,12 @@ from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_er
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
-from fedsim.metrics.doubts import get_probed_rule, get_subject, is_held_out_score
+from fedsim.metrics.doubts import WARM_START, get_probed_rule, get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.limits import ISOLATION, read_limits
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.missing_tenths import describe_tenth
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.privacy.description import describe_units_of_epsilon
@@ -118,6 +119,13 @@ def _unevaluated_clients(results: Results, label: str, metric: str) -> Iterator[
             yield "no client was evaluated; for a personal score, set `evaluate.clients: all` in the scenario"
 
 
+def _tenths(results: Results, label: str, metric: str) -> Iterator[str]:
+    for run in results.drawn[label].values():
+        final = run.get_summary_section("final")
+        if text := describe_tenth(metric, run.client_evaluation, final, run.row.num_clients):
+            yield text
+
+
 def _naive_forecast(results: Results, label: str, metric: str) -> Iterator[str]:
     if metric != GENERAL:
         return
@@ -132,6 +140,8 @@ def _seen_test_set(results: Results, label: str, metric: str) -> Iterator[str]:
     for run in results.drawn[label].values():
         if reason := results.runs.find_doubts(metric).get(run.row.run):
             yield f"the scores are unreliable: {reason}"
+        elif run.get_summary_section(WARM_START).get("unchecked"):
+            yield "it could not be checked whether the weights in `model.init` have seen the test examples"
 
 
 def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -260,6 +270,7 @@ CAVEATS = (
     _collapsed_seeds,
     _own_models,
     _unevaluated_clients,
+    _tenths,
     _gossip_mean_model,
     _average_model,
     _gossip_isolation,

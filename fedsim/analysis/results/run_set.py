@@ -34,7 +34,7 @@ from fedsim.analysis.results.variance import (
 )
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
-from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.config.serialization import FORMER_DEFAULTS, serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.client_scores import SHARED_TEST_SET
@@ -50,6 +50,7 @@ from fedsim.metrics.doubts import (
 from fedsim.metrics.main_metric import choose_main_metric, mark_training_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
+from fedsim.metrics.missing_tenths import explain_missing_tenth
 from fedsim.metrics.registry import get_display_name, get_metric_definition
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
@@ -93,7 +94,8 @@ def list_later_defaults() -> frozenset[tuple[str, str]]:
         )
         for f in later
     )
-    return frozenset(pair for flat in defaults for pair in flat.items())
+    former = {(key, value) for key, (_, value) in FORMER_DEFAULTS.items()}
+    return frozenset(pair for flat in defaults for pair in flat.items()) | former
 
 
 @lru_cache(maxsize=2_000)  # Thousands of runs then share their pairs.
@@ -593,6 +595,9 @@ class RunSet:
         """Return the metric's name. Raise ScenarioError if no run has it."""
         if self.has_metric(name):
             return name
+        for run in self.runs:
+            if reason := explain_missing_tenth(name, run.client_evaluation, run.get_summary_section("final")):
+                raise ScenarioError(f"{option}: there is no {name} for its tenth of all clients, because {reason}")
         known = ", ".join(self.metrics) or "none yet"
         hint = did_you_mean(name, self.metrics)
         raise ScenarioError(f"{option}: these runs have no metric {name}{hint}\nknown metrics: {known}")
