@@ -677,6 +677,9 @@ def _assert_same_client_availability(entries: Sequence[ComparedRun]) -> None:
     hashes: dict[tuple[int, int], str] = {}
     for entry in entries:
         summary = entry.outcome.summary
+        # Under `pace: ready`, each strategy reaches other times of the log.
+        if summary.get("virtual_s", {}).get("pace") == "ready":
+            continue
         if schedule := summary.get("schedule_hash"):
             key = (entry.seed, int(summary["rounds"]))
             first = hashes.setdefault(key, schedule)

@@ -210,7 +210,7 @@ def test_views_mark_a_time_that_is_not_that_of_the_log(participation, times, wor
         capsys.readouterr()
         assert main(["table", "a", *options]) == 0
         texts.append(" ".join(capsys.readouterr().out.split()))
-    with open_runs(["a"]) as (store, rows):
+    with open_runs([run.summary["run"]], run.summary["store"]) as (store, rows):
         runs = RunSet(store, rows)
         curve = Drawing("virtual").average(runs, runs.runs, "test_loss")
         assert curve.rounds.tolist() == [0, *times]
