@@ -138,7 +138,7 @@ def run(
             note=sinks[0].add_note if sinks else log.info,
         )
     # The console prints this among its notices.
-    if not verbose and "empty" in result.summary:
+    if not verbose and result.summary.get("empty") is not None:
         log.warning("participation: warning: %s", result.summary["empty"])
     return result
 

@@ -64,7 +64,7 @@ class Comparison(ComparisonStatistics):
     @cached_property
     def rounds(self) -> pd.DataFrame:
         """A DataFrame of all metrics of all runs. Columns: label, run, name, strategy, seed, round, metric, value."""
-        runs = {e.outcome.summary["run"]: e for e in self.entries if "run" in e.outcome.summary}
+        runs = {e.outcome.summary["run"]: e for e in self.entries if e.outcome.summary.get("run") is not None}
         frame = load_runs([entry.outcome for entry in runs.values()])
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
 

@@ -29,11 +29,6 @@ def find_metric(name: str) -> Metric:
     return get_process_catalog().require(name)
 
 
-def is_built_in_metric(name: str) -> bool:
-    """Return whether fedsim itself defines a metric."""
-    return get_process_catalog().is_built_in(name)
-
-
 def get_metric_definition(name: str) -> Metric | None:
     """Return the definition of a reported metric name, or None if the name is unknown.
 

@@ -26,6 +26,7 @@ from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
@@ -318,7 +319,7 @@ def _collect_final_metrics(point: SweepRun) -> dict[str, float]:
 
 def _build_run_result_row(point: SweepRun) -> dict[str, Any]:
     outcome = point.outcome
-    summary: Mapping[str, Any] = outcome.summary if outcome is not None else {}
+    summary: Summary = outcome.summary if outcome is not None else {}
     row: dict[str, Any] = {
         key: value if isinstance(value, int | float | str) else str(value) for key, value in point.values.items()
     }

@@ -92,7 +92,10 @@ def test_a_rule_can_be_compared_with_its_copy(quick_studies):
 @pytest.mark.slow
 def test_runs_keep_their_columns_in_any_order_and_in_two_threads():
     def measure(strategy, **options):
-        return list(read_last_row(train(load(strategy), **options)).items())
+        run = train(load(strategy), **options)
+        # The first rule replaces this built-in metric, and no other run may lose it.
+        assert ("sampling_variance" in run.summary) == (strategy != first)
+        return list(read_last_row(run).items())
 
     first = write("first", declare(1) + declare(7, "sampling_variance"))
     second = write("second", declare(3, "other") + declare(2, unit="clients"))

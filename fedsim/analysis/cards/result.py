@@ -197,7 +197,7 @@ class PaperReproductionResult:
                 hashes = (
                     str(summary.get(key) or "")[:16] for key in ("scenario_hash", "schedule_hash", "params_sha256")
                 )
-                record = records.get(summary.get("run"))
+                record = records.get(summary.get("run", ""))
                 origin = ("", "", "") if record is None else (record.data[:16], record.commit, record.kernel)
                 rows.append(
                     (add_setting(entry.label, setting), str(entry.seed), entry.outcome.status, *hashes, *origin)
@@ -301,7 +301,7 @@ class PaperReproductionResult:
 
 def _describe_record(record: RunRecord) -> dict[str, Any]:
     fields = {name: value for name, value in vars(record).items() if name not in ("summary", "curves", "exit_code")}
-    if "edition" in record.summary:
+    if record.summary.get("edition") is not None:
         fields["edition"] = record.summary["edition"]
     return fields | {
         "step_variance": record.step_variance,

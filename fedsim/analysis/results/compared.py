@@ -41,6 +41,7 @@ from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, MetricDirection, Reduction
 from fedsim.metrics.registry import MAIN_METRICS, get_display_name, get_metric_or_placeholder
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.reader import read_scenario_text
 from fedsim.store.database import RunRow
 from fedsim.store.run_folders import describe_run
@@ -449,6 +450,6 @@ class ComparisonStatistics:
 
 def _describe_compared_run(entry: ComparedRun) -> RunRow:
     outcome = entry.outcome
-    summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
+    summary: Summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
     row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder)[0])
     return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")

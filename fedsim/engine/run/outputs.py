@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from fedsim.core.run_files import (
     SPOOL_FILE,
@@ -27,6 +26,7 @@ from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.preprocessing import write_preprocessing
@@ -111,9 +111,7 @@ class RunOutputs:
             experiment.native_library,
         )
 
-    def finish(
-        self, summary: dict[str, Any], write_models: Callable[[], None], notice: Callable[[str, str], None]
-    ) -> dict[str, Any]:
+    def finish(self, summary: Summary, write_models: Callable[[], None], notice: Callable[[str, str], None]) -> Summary:
         """Write the models and the summary, close the sinks, and return the stored summary.
 
         A resumed run that got less far than before gets its earlier results back. Without the lock, no file is written.

@@ -158,7 +158,7 @@ class CardJournal:
 
     def note(self, run: PlannedRun, result: RunResult) -> None:
         """Record a run, unless it failed for another reason than divergence."""
-        if result.status in (*SUCCESS_STATUSES, "diverged") and "run" in result.summary:
+        if result.status in (*SUCCESS_STATUSES, "diverged") and result.summary.get("run") is not None:
             key = self._identify(run)
             record = self._own.get(key)
             if record is None or record.summary["run"] != result.summary["run"]:
@@ -183,7 +183,7 @@ class CardJournal:
 
 def _mark_estimate(result: RunResult, run: PlannedRun) -> RunResult:
     """Add the doubts that a view would find in a run's settings, which a record lacks."""
-    summary = dict(result.summary)
+    summary = result.summary.copy()
     section = get_section(summary)
     is_cleared = bool(section.get("independent_rounds"))
     doubt = doubt_variance(read_variance_settings(run.scenario), has_independent_rounds=is_cleared)

@@ -27,6 +27,7 @@ from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sampling_summary import get_section
+from fedsim.metrics.summary_types import as_summary
 from fedsim.scenario import Scenario, replace_paths_with_hashes
 from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
 from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner
@@ -128,7 +129,8 @@ def describe_run(
         totals[BYTES_SENT] = sums.get("bytes_exchanged", sum(sums.values()))
     if run.trial is None and BYTES_STORED in card.columns:
         totals[BYTES_STORED] = _count_stored_bytes(run, loader.load_data(run.scenario, run.inputs))
-    summary = {name: result.summary[name] for name in _SUMMARY_KEYS if name in result.summary}
+    whole = dict(result.summary)
+    summary = as_summary({name: whole[name] for name in _SUMMARY_KEYS if name in whole})
     if estimate := get_section(result.summary):
         summary[SAMPLING_VARIANCE] = estimate
         # The curve has every round, and a column needs only its mean.
