@@ -15,7 +15,7 @@ from fedsim.analysis.render.html import page
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv, render_text
-from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
+from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table, find_accuracy_or_loss
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs, read_run_folders
 from fedsim.analysis.run_result import RunResult
@@ -122,10 +122,24 @@ def table(
     )
     arguments = _list_arguments(runs)
     with open_runs(arguments, store, load_scenario_argument(arguments)) as (database, found):
-        result = build_table(RunSet(database, found, _list_wanted_values(where)), options)
+        selected = RunSet(database, found, _list_wanted_values(where))
+        shown = build_table(selected, options)
+        exported = _add_expected_metric(selected, shown) if format is None or kind == "csv" else shown
+    result = exported if kind == "csv" else shown
     if path is not None:
         atomic_write(path, FORMATS[kind](result).encode())
-    return to_frame(result) if format is None else FORMATS[kind](result)
+    return to_frame(exported) if format is None else FORMATS[kind](result)
+
+
+def _add_expected_metric(runs: RunSet, table: MainTable) -> MainTable:
+    """Keep the columns that programs look up in a default table, after those of the main metric."""
+    options = table.options
+    # A further metric would change the mean rank.
+    if options.metrics or options.target is not None or options.rank:
+        return table
+    main = table.measures[0].metric
+    expected = find_accuracy_or_loss(runs)
+    return table if expected in ("", main) else build_table(runs, replace(options, metrics=[main, expected]))
 
 
 def figure(

@@ -33,7 +33,7 @@ class Tuning:
     seeds: Annotated[int, Ge(1)] = 1
     """The number of seeds for each trial. Every run counts against the budget."""
     metric: Annotated[str, MinLen(1)] | None = None
-    """The metric that chooses. The default is the accuracy, or else the loss. An entry that does not report the metric
+    """The metric that chooses. The default is the study's main metric. An entry that does not report the metric
     is scored by its own default."""
     trials: Mapping[str, Any] = field(default_factory=dict)
     """Settings of the trials alone, by dotted key: {validation: 0.1}."""

@@ -39,7 +39,9 @@ def check_views(printed, metric, *, on_training=False):
     title = get_display_name(metric)
     assert stored["main_metric"] == metric
     assert first["measures"][metric]["interval"]["mean"] == value
-    assert fedsim.table("out").loc["FedAvg", (metric, "mean")] == value
+    frame = fedsim.table("out")
+    assert (frame.columns[0], frame.iloc[0, 0]) == ((metric, "mean"), value)
+    assert ("test_accuracy" if "test_accuracy" in final else "test_loss") in frame
     assert f"Result of 1 seed: {title}" in printed
     latex = Path("out/table.tex").read_text()
     heading = re.search(r"(?m)^strategy & ([^&]*)", latex)[1]

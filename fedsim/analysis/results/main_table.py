@@ -37,6 +37,7 @@ from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
+from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.run_folder.state import MISSING
 
 Spread = Literal["sd", "ci", "none"]
@@ -265,6 +266,11 @@ def _merge_groups(
     return merged
 
 
+def find_accuracy_or_loss(runs: RunSet) -> str:
+    """Return the metric that programs expect of a table if they name none, or "". It may not be the main metric."""
+    return next(filter(runs.has_metric, MAIN_METRICS), "")
+
+
 def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
     metrics = [runs.check_metric(name, "--metric") for name in dict.fromkeys(options.metrics or ())]
     if options.target is None:
@@ -274,7 +280,8 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
         ]
     else:
         name, value = parse_amount(options.target, "--target", "test_accuracy=0.9")
-        name = runs.check_metric(name or next(iter(metrics), "") or runs.find_main_metric("--target"), "--target")
+        name = name or next(iter(metrics), "") or find_accuracy_or_loss(runs)
+        name = runs.check_metric(name or runs.find_main_metric("--target"), "--target")
         measures = [*(Measure(runs, other) for other in metrics if other != name), Measure(runs, name, target=value)]
     measures = [replace(m, direction=_find_direction(m) or options.better) for m in measures]
     for measure in measures:

@@ -51,7 +51,7 @@ class SearchOptions:
     """The number of hyperparameter combinations (trials) to try."""
     metric: Annotated[str, MinLen(1)] | None = None
     """The metric whose final value the search optimizes: it maximizes an accuracy and minimizes a loss. The default is
-    the accuracy if there is one, and otherwise the loss."""
+    the task's test score, or the score of personal or clustered models."""
     batch: Count = 10
     """The number of trials that are sampled and trained together. Only later batches learn from their results, so this
     number affects the outcome of the search."""
