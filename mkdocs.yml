@@ -157,6 +157,7 @@ nav:
       - Outputs:
           - Files of a run: reference/run-folder.md
           - Result tables: reference/result-tables.md
+          - Marks on bias and variance: reference/marks.md
           - Dashboard charts: reference/dashboard-charts.md
           - Metrics service: reference/metrics-service.md
       - Older releases:

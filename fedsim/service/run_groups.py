@@ -33,7 +33,7 @@ from fedsim.analysis.results.run_set import (
     shorten_key,
     sort_naturally,
 )
-from fedsim.analysis.results.update_error import ERROR_RATIO
+from fedsim.analysis.results.update_error import ERROR_RATIO, count_probed_rounds
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.views.chart import HeatMap, Picture
 from fedsim.analysis.views.dashboard import Drawing, list_windows, name_group
@@ -171,11 +171,7 @@ class RunList:
             run: run.get_summary_section("final").get(name) if run.succeeded else None for run, name in names.items()
         }
         if metric == ERROR_RATIO:
-            means = {
-                run: float(curve[1].mean())
-                for (run, name), curve in self._listed_runs.read_curves([metric]).items()
-                if name == metric
-            }
+            means = {run: float(values.mean()) for run, (_, values) in self._update_errors.items()}
             return [_build_cell([means.get(run.row.run, nan) for run in runs], is_fraction=False) for runs in averaged]
         if is_estimate(self._define(metric)):
             return [
@@ -185,6 +181,11 @@ class RunList:
         last |= {missing[key]: value for key, value in queries.read_latest_metric_values(self._store, missing).items()}
         is_fraction = get_metric_bounds(metric)[1] == 1
         return [_build_cell([_to_number(last.get(run)) for run in runs], is_fraction) for runs in averaged]
+
+    @cached_property
+    def _update_errors(self) -> dict[str, queries.Series]:
+        curves = self._listed_runs.read_curves([ERROR_RATIO])
+        return {run: curve for (run, name), curve in curves.items() if name == ERROR_RATIO}
 
     def _read_mean_estimate(self, run: RecordedRun) -> float:
         if run.row.summary and run.row.run not in self._listed_runs.probed:
@@ -350,7 +351,8 @@ class RunList:
             metric = column.removeprefix(METRIC_PREFIX)
             cells: Sequence[Any]
             if metric == ERROR_RATIO:
-                titles.append("update error, with the bias")
+                counts = [len(rounds) for rounds, _ in self._update_errors.values()]
+                titles.append(f"update error with bias, {count_probed_rounds(counts or [0])}")
                 cells = self._summarize(page, metric)
             elif metric != column:
                 declaration = self._define(metric)

@@ -127,6 +127,7 @@ def test_a_card_marks_the_probe_in_its_runs_and_in_their_records(tmp_path):
         assert json.loads((tmp_path / name / "card.json").read_text())["claims"][0]["verdict"].startswith("undecided")
 
 
+@pytest.mark.full
 def test_a_phase_map_of_marked_rules_is_marked(tmp_path):
     scenario = TOY | CHAIN | {"rounds": 2, "probe": None, "compare": ["fedstale", "mifa"], "strategy": "mifa"}
     axes = "client.lr=0.1,0.2", "client.local_steps=1,2"

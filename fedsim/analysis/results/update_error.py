@@ -44,7 +44,10 @@ def describe_update_error(counts: Collection[int]) -> str:
     >>> describe_update_error([20, 5])
     'multiple of the squared full update, 5 to 20 probed rounds; includes the bias'
     """
-    rounds = count_noun(max(counts), "probed round")
-    if min(counts) < max(counts):
-        rounds = f"{min(counts)} to {rounds}"
-    return f"multiple of the squared full update, {rounds}; includes the bias"
+    return f"multiple of the squared full update, {count_probed_rounds(counts)}; includes the bias"
+
+
+def count_probed_rounds(counts: Collection[int]) -> str:
+    """Name the runs' number of probed rounds, or its range."""
+    most = count_noun(max(counts), "probed round")
+    return most if min(counts) == max(counts) else f"{min(counts)} to {most}"

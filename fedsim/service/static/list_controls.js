@@ -26,10 +26,12 @@ export function listControls(view, change, smooth) {
   findTrials();
   const settings = () => list.settings.map(({ key }) => [key, nameKey(key), "Settings"]);
   const metrics = () => metricChoices(list.metrics, "metric:");
+  // The update error is a column, but no run records it as a metric.
+  const derived = () => list.columns.filter(({ key }) => key === "metric:probe_update_error_ratio").map(({ key, title }) => [key, title, "Variance"]);
   const columns = () => (view.column.length ? view.column : list.columns.map(({ key }) => key));
   const filter = menu("Filter", (close) => filterForm(list.settings, (condition) => { close(); change({ where: toggled(view.where, condition, true) }); }));
   const group = menu("Group by", () => checklist([["run", "run (one row each)", "Settings"], ...settings()], view.by, (key, isOn) => change({ by: toggled(view.by, key, isOn) })));
-  const choose = menu("Columns", () => checklist([...metrics(), ...settings()], columns(), (key, isOn) => change({ column: toggled(columns(), key, isOn) })));
+  const choose = menu("Columns", () => checklist([...metrics(), ...derived(), ...settings()], columns(), (key, isOn) => change({ column: toggled(columns(), key, isOn) })));
   const charts = h("input", { type: "checkbox", checked: view.charts !== "off", onchange: () => change({ charts: charts.checked ? "" : "off" }) });
   const chips = h("ul", { className: "chips", "aria-label": "Filters and grouping" });
 
