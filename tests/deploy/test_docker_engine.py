@@ -216,3 +216,22 @@ def test_cluster_starts_with_one_command_and_loses_no_round(cluster, tmp_path):
     refused = subprocess.run([cluster.folder / "deploy" / "up"], env=cluster.environment, capture_output=True)
     assert (refused.returncode, (cluster.folder / ".env").exists()) == (2, False)
     (tmp_path / "env").rename(cluster.folder / ".env")
+
+
+def test_the_service_lists_the_trials_of_a_tuned_comparison_apart(cluster):
+    def read_ids(folder: str) -> set[str]:
+        text = cluster.compose("exec", "-T", "ray-head", "sh", "-c", f"cat {folder}/*/summary.json")
+        return {*re.findall(r'^  "run": "(\w+)"', text, re.M)}
+
+    cluster.up()
+    options = "--strategies fedavg,fedvarp --seeds 2 --tune client.lr=0.01,0.1,0.2 --tune-seeds 1 --parallel 1"
+    options += " --set rounds=4 --set metrics.store=$FEDSIM_STORE --set engine.address=ray-head:6379"
+    cluster.execute(f"fedsim compare scenarios/quickstart.yaml {options} --out runs/study")
+    cluster.finish()
+    results = read_ids("runs/study")
+    trials = read_ids("runs/study/tuning")
+    assert (len(results), len(trials)) == (4, 6)
+    cluster.compose("exec", "-T", "metrics", "test", "!", "-e", "runs/study")
+    assert cluster.api("trials") == ["study"]
+    assert {run["id"] for run in cluster.api("runs")} == results
+    assert {run["id"] for run in cluster.api("runs?trials=study")} == trials

@@ -158,7 +158,9 @@ def test_a_study_may_be_called_tuning(store):
 
 
 @on_postgresql
-@pytest.mark.parametrize("change", ["DROP TABLE {}", "REVOKE ALL ON {} FROM lab_member, lab_viewer"])
+@pytest.mark.parametrize(
+    "change", ["DROP TABLE {}", pytest.param("REVOKE ALL ON {} FROM lab_member, lab_viewer", marks=pytest.mark.full)]
+)
 def test_members_and_viewers_work_without_the_later_tables(change, roles, command, caplog):
     Store(roles.owner).close()
     roles.grant()

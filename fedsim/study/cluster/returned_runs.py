@@ -29,7 +29,7 @@ from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.events import Event, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.output_paths import resolve_run_database_address
-from fedsim.metrics.passwords import hide_passwords
+from fedsim.metrics.passwords import describe_error
 from fedsim.metrics.recorder import RemoteEventRecorder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import HEADER_START
@@ -98,9 +98,8 @@ class Deliveries:
             write_spool_file_to_database(spool, store)
         except Exception as error:  # The run's folder is complete, whatever the database error.
             if not self._has_warned:
-                reason = " ".join(str(getattr(error, "orig", None) or error).split())
                 text = "%s cannot be written (%s); the metrics stay buffered in the run folders"
-                log.warning(text, hide_passwords(store), reason)
+                log.warning(text, store, describe_error(error))
             self._has_warned = True
 
     def close_later(self, folder: Path, recorders: Iterable[RemoteEventRecorder]) -> None:
