@@ -24,6 +24,7 @@ from fedsim.analysis.views.table import (
     format_mean_with_interval,
     format_settings,
 )
+from fedsim.core import Strategy
 from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_display_name, higher_is_better
 
 if TYPE_CHECKING:
@@ -297,7 +298,7 @@ def _to_dataframe_value(value: Any) -> Any:
     return value if isinstance(value, int | float | str | None) else str(value)
 
 
-def describe_preparation(label: str, strategy: Any, tuning: GridSearchResults | None) -> Preparation:
+def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResults | None) -> Preparation:
     """Describe an entry of a comparison."""
     knows = strategy is not None and bool((strategy.rule or strategy).needs_probabilities())
     if tuning is None or label not in tuning.best_settings_by_method:

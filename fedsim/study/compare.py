@@ -22,10 +22,11 @@ from fedsim.analysis.results.participation import do_runs_differ_in_participants
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, summarize_tuning
-from fedsim.core import ScenarioError
+from fedsim.core import ScenarioError, Strategy
 from fedsim.core.behaviors import FORMATS, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
+from fedsim.core.strategy_traits import read_traits
 from fedsim.core.wording import count_noun
 from fedsim.metrics.doubts import is_held_out_score
 from fedsim.models.lora import find_lora
@@ -559,7 +560,7 @@ def _find_baseline_strategy(requested: str | None, part: _SettingPlan) -> str:
     if replace_key_aliases(requested) in rules:
         return replace_key_aliases(requested)
     named = [label for label, name in part.names.items() if name == requested]
-    named = named or [label for label, rule in rules.items() if rule.name == requested]
+    named = named or [label for label, rule in rules.items() if read_traits(rule).name == requested]
     if len(named) != 1:
         choices = ", ".join(rules)
         problem = (
@@ -642,7 +643,7 @@ def _build_compared_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> d
     return scenarios
 
 
-def _build_entry(scenario: Scenario, rule: Any, label: str) -> Scenario:
+def _build_entry(scenario: Scenario, rule: Strategy, label: str) -> Scenario:
     """Return a strategy's scenario, without the probe if that cannot measure it."""
     if scenario.probe is not None:
         with suppress(ScenarioError):

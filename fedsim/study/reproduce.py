@@ -21,6 +21,7 @@ from fedsim.analysis.comparison_files import REPORT_LIBRARIES
 from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
+from fedsim.data.traits import read_data_traits
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
 from fedsim.scenario.card import Card, PublishedResult
@@ -387,7 +388,8 @@ def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
     scenario = changed
     with suppress(ScenarioError):
         # The card may load only with the user's path.
-        location = [("data.path", changed.data.path)] if getattr(changed.data, "path", None) else []
+        data_path = read_data_traits(changed.data).path
+        location = [("data.path", data_path)] if data_path else []
         scenario = _load_validated_card(path, location, quick)
     card = _get_scenario_card(scenario)
     rounds = 0

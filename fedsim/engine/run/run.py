@@ -17,6 +17,7 @@ from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import CLIENT_MODELS_FILE, PARAMS_FILE, ROUNDS_FILE
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import check_checkpoint_path, locate_checkpoints
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
@@ -608,7 +609,7 @@ def _rebuild_run_events(
     started = RunStarted(
         run=previous.run_id,
         name=scenario.name,
-        strategy=scenario.strategy.name,
+        strategy=read_traits(scenario.strategy).name,
         seed=scenario.seed,
         num_clients=int(summary.get("clients", 0)),
         rounds=scenario.rounds,

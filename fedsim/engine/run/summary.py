@@ -11,6 +11,7 @@ from fedsim.clients import reproducible_numerics
 from fedsim.clients.kernels.native.library import describe_vectors
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.contracts import Parameters
+from fedsim.core.strategy_traits import read_traits
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
@@ -101,7 +102,7 @@ def _describe_run(session: SessionState) -> Summary:
     return {
         **summary,
         "name": scenario.name,
-        "strategy": scenario.strategy.name,
+        "strategy": read_traits(scenario.strategy).name,
         "method": find_method_parts(scenario),
         "seed": scenario.seed,
         "clients": experiment.population.num_clients,

@@ -21,7 +21,9 @@ from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.needs import has_server
 from fedsim.core.state_serialization import flatten_state
+from fedsim.core.traits import ABSENT
 from fedsim.data.partitioned import Partitioned
+from fedsim.data.traits import read_data_traits
 from fedsim.engine.run.node_count import use_node_count_of_cpu
 from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -101,7 +103,7 @@ def hash_protocol(run: PlannedRun) -> str:
     builtin = Path(str(files("fedsim.cards"))).resolve()
     inputs = [file for file in run.inputs if not Path(file.path).resolve().is_relative_to(builtin)]
     # The datasets with an order are read into memory, so their hash covers all that their files hold.
-    if hasattr(run.scenario.data, "order") and ":" not in run.scenario.data.dataset:
+    if read_data_traits(run.scenario.data).order is not ABSENT and ":" not in run.scenario.data.dataset:
         inputs = [file for file in inputs if file.key not in (("data", "path"), ("data", "dataset"))]
         settings["data"].pop("path", None)
     replace_paths_with_hashes(settings, inputs)
