@@ -64,6 +64,7 @@ def test_the_run_and_its_table_say_why_a_tenth_is_missing(tmp_path, capsys):
         evaluate(stop={"metric": "client_mse_p1", "patience": 1})
 
 
+@pytest.mark.slow
 def test_a_tenth_whose_metric_is_undefined_says_so():
     for name in ("train.csv", "test.csv"):
         rows = pd.read_csv(name)

@@ -481,3 +481,12 @@ def test_bad_input_is_rejected_before_training(models, rows, capfd, monkeypatch,
     assert "Traceback" not in message
     assert not Path("ran").exists()
     assert not Path("run/rounds.csv").exists()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", [{}, {"lora": {"rank": 2}}])
+def test_the_trained_module_survives_torch_save(models, rows, options):
+    module = fedsim.run(create_scenario(models("bert"), CLASSIFY, **options), rounds=1).load_model()
+    torch.save(module, "model.pt")
+    loaded = torch.load("model.pt", weights_only=False)
+    torch.testing.assert_close(loaded.state_dict(), module.state_dict(), rtol=0, atol=0)
