@@ -127,7 +127,7 @@ class Card:
     """The columns of the main table: first the metric that ranks the entries, then metrics, rounds_to_target,
     bytes_sent or bytes_stored. The default is what the claims measure, in their order."""
     oracles: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
-    """The entries that are told what the others must estimate. They are marked, and cannot win."""
+    """The entries that are given what the others must estimate. They are marked, and cannot win."""
     intervals: Literal["separate", "simultaneous"] = field(default="separate", metadata=ADDED_LATER)
     """`simultaneous` widens the intervals of differences by Bonferroni's correction for the number of entries, so that
     those of one setting and metric hold together with 95 %. Claims and the winner then rest on them."""

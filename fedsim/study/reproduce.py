@@ -244,7 +244,7 @@ def reproduce(
     seeds : a number or list of seeds to use instead of the card's.
     out : the output folder. The default is `runs/cards/NAME`.
     overwrite, parallel, signals, on_result, on_progress : the execution options, as in `compare`.
-    add, tune : methods to add, and the grid of their own options as `KEY=VALUE,...`. The card's entries are then quoted
+    add, tune : methods to add, and the grid of their own options as `KEY=VALUE,...`. The card's entries are then read
         from `results/NAME.jsonl` beside the card, where the protocol and the data are the same.
     only : the entries, settings and seeds (`seed=2`) to train, or `tuning` for the trials alone. The others count if
         they have finished before.

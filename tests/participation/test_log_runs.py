@@ -143,7 +143,7 @@ def test_a_comparison_says_if_all_seeds_replay_the_same_days(offset, end, quick_
     Path("s.yaml").write_text(json.dumps(scenario))
     assert main(["compare", "s.yaml", "--seeds", "2", "--parallel", "1"]) == 0
     printed = capsys.readouterr().out
-    assert ("offset_s" in printed, "whole stretch" in printed) == (offset == 0, end == 30)
+    assert ("offset_s" in printed, "whole period" in printed) == (offset == 0, end == 30)
 
 
 @pytest.mark.slow

@@ -155,7 +155,7 @@ def test_card_searches_in_parts_and_replays_its_records_for_an_added_method(stud
     assert both.rank_trials("plain") == first.rank_trials("plain")
     added, trained, messages = run(add=["fedavg"])
     assert trained == ["fedavg"] * 9
-    assert "quoting 18 runs" in messages
+    assert "reusing 18 runs" in messages
     assert added.rank_trials("stale") == both.rank_trials("stale")
     assert [trial.results for trial in added.rank_trials("fedavg")] == [t.results for t in both.rank_trials("plain")]
 

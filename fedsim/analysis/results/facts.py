@@ -164,7 +164,7 @@ def _same_days(results: Results, label: str, metric: str) -> Iterator[str]:
             "`offset_s: random` varies them"
         )
     elif all(run.get_summary_section("trace").get("is_covered") for run in runs):
-        yield "each run covers the whole stretch of the log, so the intervals hold only for that stretch"
+        yield "each run covers the whole period of the log, so the intervals hold only for that period"
 
 
 def _own_pace(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -377,4 +377,4 @@ def _describe_study(settings: Settings) -> Iterator[str]:
     if told := dict.fromkeys(name for name, preparation in prepared if preparation.knows_probabilities):
         yield f"These methods were given the true probabilities of participation: {', '.join(told)}."
     elif is_tuned:
-        yield "No method was told the true probabilities of participation."
+        yield "No method was given the true probabilities of participation."

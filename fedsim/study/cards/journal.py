@@ -1,4 +1,4 @@
-"""Decide which of a card's runs are trained, quoted from a record or left out, and record those that end."""
+"""Decide which of a card's runs are trained, read from a record or left out, and record those that end."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ class CardJournal:
             else:
                 reasons["the protocol differs from that of the shipped results"] += 1
         if quoted := len(runs) - reasons.total():
-            self.report(f"quoting {count_noun(quoted, 'run')} of the baselines from the shipped results")
+            self.report(f"reusing {count_noun(quoted, 'run')} of the baselines from the shipped results")
         for reason, count in reasons.items():
             self.report(
                 f"training {count_noun(count, 'run')} of the baselines, unless they have finished here: {reason}"
