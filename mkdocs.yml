@@ -33,6 +33,10 @@ plugins:
         reference/segmentation-masks.md: how-to/segmentation-and-survival.md
         reference/split-files.md: how-to/non-iid-data.md
         how-to/platforms.md: how-to/install.md
+        reference/older-results.md: compatibility.md
+        reference/releases.md: compatibility.md
+        reference/metrics-service.md: how-to/lab-service.md
+        reference/dashboard-charts.md: how-to/results.md
 markdown_extensions:
   - tables
   - admonition
@@ -158,11 +162,6 @@ nav:
           - Files of a run: reference/run-folder.md
           - Result tables: reference/result-tables.md
           - Marks on bias and variance: reference/marks.md
-          - Dashboard charts: reference/dashboard-charts.md
-          - Metrics service: reference/metrics-service.md
-      - Older releases:
-          - Differences between releases: reference/releases.md
-          - Results of older releases: reference/older-results.md
   - Reports:
       - The benchmark of rare clients: cards/benchmark.md
       - Published numbers: cards/published-numbers.md
