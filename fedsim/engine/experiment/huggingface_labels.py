@@ -62,7 +62,7 @@ def match_labels_to_head(data: Partitioned, names: Sequence[str], loss: Loss | N
 
 def list_class_names(data: ClientData) -> list[str]:
     """Return the class of each output of a classifier, or nothing if the examples have no single labels."""
-    if data.target_shape:
+    if TargetSpec.from_data(data).shape:
         return []
     values = getattr(data, "values", None)
     return [str(value) for value in (range(data.num_classes) if values is None else values)]

@@ -16,7 +16,7 @@ from fedsim.models.lora import find_lora
 from fedsim.participation.distributions import LabelDirichlet
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.hook_collection import collect_hooks
-from fedsim.privacy.config import Privacy
+from fedsim.privacy.config import ClientSidePrivacy, Privacy
 from fedsim.privacy.pld import explain_missing_library
 from fedsim.scenario.checks.features import Key
 from fedsim.scenario.checks.needs import TAGS, walk_availability, walk_configs
@@ -50,7 +50,8 @@ def is_weighted_average(rule: Strategy | None) -> bool:
 @register_check("privacy")
 def check_privacy_options(privacy: Privacy, client: LocalTrainingConfig, probe: ProbeConfig | None) -> ProblemIterator:
     """Reject settings under which a kind has no meaning, with or without accounting."""
-    if probe is not None and (privacy.kind != "dp_sgd" or privacy.budget is not None):
+    has_budget = isinstance(privacy, ClientSidePrivacy) and privacy.budget is not None
+    if probe is not None and (privacy.kind != "dp_sgd" or has_budget):
         text = "it samples its own cohorts, and sees the updates before they are clipped and noised"
         yield ("probe",), f"cannot measure a run with this `privacy`, because {text}; remove one of them"
     if privacy.kind == "dp_sgd" and client.accumulate > 1:
