@@ -135,3 +135,12 @@ def test_a_built_in_model_survives_torch_save(name, tmp_path):
     torch.save(module, tmp_path / "model.pt")
     assert torch.equal(torch.load(tmp_path / "model.pt", weights_only=False)(x), module(x))
     (tmp_path / "model.pt").unlink()
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_the_exported_embedding_gru_takes_any_batch_size():
+    module = build_model(get_catalog()["embedding-gru"](), (3,), 15, tokens=True).eval()
+    x = torch.arange(15).reshape(5, 3)
+    program = torch.export.export(module, (x[:2].clone(),), dynamic_shapes=({0: torch.export.Dim("batch")},))
+    assert torch.equal(program.module()(x), module(x))

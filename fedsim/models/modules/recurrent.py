@@ -71,7 +71,8 @@ def run_gru(x: Tensor, inputs: nn.Module, state: nn.Module, all_steps: bool) -> 
     """
     projected = inputs(x)  # (B, T, 3H): all steps in one product
     hidden = projected.shape[2] // 3
-    h = torch.zeros((len(x), hidden), dtype=projected.dtype, device=projected.device)
+    # `len(x)` would fix the batch size in `torch.export`.
+    h = torch.zeros((x.shape[0], hidden), dtype=projected.dtype, device=projected.device)
     steps = []
     for from_input in projected.unbind(1):
         from_state = state(h)  # (B, 3H)
