@@ -133,7 +133,8 @@ def test_the_answer_fits_on_a_screen(study):
     assert positions == sorted(positions)
     rounds = pd.concat(map(pd.read_csv, study[0].glob("fedavg-*/rounds.csv")))
     (row,) = (line.split() for line in lines if "baseline" in line)
-    expected = rounds.sampling_variance.mean(), (rounds.bytes_up + rounds.bytes_down).sum() / 2e6
+    late = rounds[rounds["round"] > rounds["round"].max() // 2]
+    expected = late.sampling_variance.mean(), (rounds.bytes_up + rounds.bytes_down).sum() / 2e6
     assert [float(cell) for cell in row[5:7]] == pytest.approx(expected, rel=0.006)
 
 
