@@ -7,7 +7,9 @@ were sent to a service can have any form.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
+
+from fedsim.metrics.summary_types import Summary
 
 LIMITS: Final = "limits"
 ATTENDANCE: Final = "attendance"
@@ -25,7 +27,7 @@ class Shortfall(NamedTuple):
     whole: str
     words: str
 
-    def count(self, summaries: Iterable[object]) -> tuple[int, int]:
+    def count(self, summaries: Iterable[Summary]) -> tuple[int, int]:
         """Return the part and the whole, summed over the runs that recorded them."""
         part = 0
         whole = 0
@@ -43,12 +45,12 @@ NEVER_CONTRIBUTED = Shortfall("never_contributed", "clients", "clients never con
 SHORTFALLS = (LATE, NEVER_CONTRIBUTED)
 
 
-def read_limits(summary: object) -> dict[str, str]:
+def read_limits(summary: Summary) -> dict[str, str]:
     """Return a run's limits by kind."""
     return {kind: str(text) for kind, text in _get_section(summary, LIMITS).items()}
 
 
-def describe_shortfalls(summary: object) -> list[str]:
+def describe_shortfalls(summary: Summary) -> list[str]:
     """Say how many of a run's replies and clients did not count.
 
     >>> describe_shortfalls({"attendance": {"late": 0, "invited": 9, "never_contributed": 2, "clients": 5}})
@@ -58,6 +60,6 @@ def describe_shortfalls(summary: object) -> list[str]:
     return [f"{part:,} of {whole:,} {words}" for words, (part, whole) in counts.items() if part]
 
 
-def _get_section(summary: object, key: str) -> Mapping[str, object]:
+def _get_section(summary: Summary, key: Literal["attendance", "limits"]) -> Mapping[str, object]:
     section = summary.get(key) if isinstance(summary, Mapping) else None
     return section if isinstance(section, Mapping) else {}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import NamedTuple
+from math import nan
+from typing import Literal, NamedTuple
 
 from fedsim.metrics.catalog import read_catalog
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
 from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import is_global_model_untrained
 
 _PER_CLIENT_SCORE = re.compile(r"(client|cluster_client|personal|last_seen)_|group_(?!weight|participation)\w+\.")
@@ -22,7 +24,7 @@ class _Run(NamedTuple):
     has_test_score: bool
 
 
-def choose_main_metric(summaries: Iterable[object], reported: Collection[str] = ()) -> str | None:
+def choose_main_metric(summaries: Iterable[Summary], reported: Collection[str] = ()) -> str | None:
     """Return the task's test score, or the clients' mean score if personal or clustered models are compared.
 
     The clients' score is chosen only if at least as many runs have it. `reported` holds the runs' metrics, and is
@@ -32,7 +34,8 @@ def choose_main_metric(summaries: Iterable[object], reported: Collection[str] = 
     'test_mae'
     """
     ended = [summary for summary in summaries if _get_section(summary, "final")]
-    ended = ended or [{"final": dict.fromkeys(reported)}]
+    if not ended:
+        ended.append({"final": dict.fromkeys(reported, nan)})
     runs = [_describe_run(summary) for summary in ended if not _is_plain_gossip(summary)]
     # A run without personal models answers `personal_*` with its `client_*`, so that name suits both.
     own_score = max((run.own_score for run in runs), default="")
@@ -46,7 +49,7 @@ def choose_main_metric(summaries: Iterable[object], reported: Collection[str] = 
     return next((name for name in ("test_accuracy", *scores, *MAIN_METRICS) if name in names), None)
 
 
-def mark_training_score(metric: str, summaries: Iterable[object]) -> str:
+def mark_training_score(metric: str, summaries: Iterable[Summary]) -> str:
     """Return a suffix for the title of a metric that one of the runs measured on training examples, or else ""."""
     if metric == "client_updates" or not _PER_CLIENT_SCORE.match(metric):
         return ""
@@ -54,13 +57,13 @@ def mark_training_score(metric: str, summaries: Iterable[object]) -> str:
     return ", on training examples" if on_training else ""
 
 
-def _is_plain_gossip(summary: object) -> bool:
+def _is_plain_gossip(summary: Summary) -> bool:
     # Gossip's clients hold models of their own, but aim at a common one.
     is_gossip = not _get_section(summary, "final").keys().isdisjoint(("node_loss_mean", "consensus_distance"))
     return is_gossip and "personal" not in _get_section(summary, "method")
 
 
-def _describe_run(summary: object) -> _Run:
+def _describe_run(summary: Summary) -> _Run:
     final = _get_section(summary, "final")
     is_untrained = is_global_model_untrained(summary)
     if is_untrained and _get_section(summary, "judged").get("on") == SHARED_TEST_SET:
@@ -76,6 +79,6 @@ def _find_mean(prefix: str, names: Iterable[str]) -> str:
     return next((name for name in names if name.startswith(prefix) and name.endswith("_mean")), "")
 
 
-def _get_section(summary: object, key: str) -> Mapping[str, object]:
+def _get_section(summary: Summary, key: Literal["final", "judged", "method"]) -> Mapping[str, object]:
     section = summary.get(key) if isinstance(summary, Mapping) else None
     return section if isinstance(section, Mapping) else {}

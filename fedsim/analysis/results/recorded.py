@@ -6,12 +6,12 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from fedsim.core import ScenarioError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
+from fedsim.metrics.summary_types import Summary
 from fedsim.store.run_folders import FolderRow, describe_run
 from fedsim.system.files import atomic_write
 
@@ -28,7 +28,7 @@ class RecordedRow(FolderRow):
     curves: Curves = field(repr=False, compare=False)
 
     @classmethod
-    def create(cls, folder: Path, summary: Any, scenario: str, curves: Curves) -> RecordedRow:
+    def create(cls, folder: Path, summary: Summary, scenario: str, curves: Curves) -> RecordedRow:
         """Describe a run by its summary and the text of its scenario."""
         return cls(**vars(describe_run(folder.absolute(), summary, scenario)), curves=curves)
 

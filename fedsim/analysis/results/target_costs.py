@@ -73,7 +73,9 @@ class TargetCosts:
         for setting, results in self.settings.items():
             for label, runs in results.groups.items():
                 # A part of a card leaves runs out. They have neither reached the target nor missed it.
-                begun = pick_run_per_seed(run for run in runs if "status" in run.row.summary or not run.succeeded)
+                begun = pick_run_per_seed(
+                    run for run in runs if run.row.summary.get("status") is not None or not run.succeeded
+                )
                 if costs := {seed: self._measure(results, run) for seed, run in begun.items()}:
                     is_measured = any(results.read_curve(run, self.target.metric) for run in runs)
                     ids = tuple(run.row.run for run in begun.values())

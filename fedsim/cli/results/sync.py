@@ -85,7 +85,7 @@ def _is_deleted(reader: RunFolderReader, folder: str) -> bool:
     from fedsim.store.deleted_runs import ask_own_database
     from fedsim.store.run_folders import describe_run
 
-    absences = ask_own_database(reader, [describe_run(folder, {"run": read_run_id(Path(folder))})])
+    absences = ask_own_database(reader, [describe_run(folder, {"run": read_run_id(Path(folder)) or ""})])
     return bool(absences and absences.deleted)
 
 

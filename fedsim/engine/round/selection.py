@@ -31,6 +31,7 @@ from fedsim.participation.selector import (
 from fedsim.participation.traces.nesting import choose_ranking, find_dropouts, list_dropout_traces
 from fedsim.pipeline.reports import read_reports
 from fedsim.plugins.extension_point import PluginConfig
+from fedsim.server.base import RoundResult
 from fedsim.server.client_queries import RunningClients
 
 log = logging.getLogger("fedsim")
@@ -138,7 +139,10 @@ class RunSelection(RoundFeature):
         assert self._round is not None, "`before_round` begins a round"
         available = self._round.available
         selected, replied = (np.intersect1d(ids, available) for ids in (attendance.scheduled, outcome.cohort.clients))
-        reports = read_reports(outcome.replies, self._selector.reports, replied) if self._selector.reports else {}
+        reports = {}
+        if self._selector.reports:
+            assert isinstance(outcome, RoundResult), "a selector that needs reports needs a server"
+            reports = read_reports(outcome.replies, self._selector.reports, replied)
         for name, values in reports.items():
             if np.isnan(values).any():
                 raise ScenarioError(

@@ -17,6 +17,7 @@ from fedsim.analysis.results.study_plan import read_plan, write_plan
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.passwords import hide_passwords
+from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.discovery import list_runs
 from fedsim.scenario.serialization import dump
 from fedsim.store.database import Store
@@ -54,7 +55,7 @@ def _describe_run(run: PlannedRun, result: RunResult) -> RecordedRow:
     original = result.summary["run"]
     # The database may hold the original run, or the same record for another study.
     own = sha256(original.encode() + os.fsencode(result.folder.absolute())).hexdigest()[: len(original)]
-    summary = {
+    summary: Summary = {
         **result.summary,
         "run": own,
         "name": f"{run.scenario.name} (recorded)",
