@@ -56,7 +56,7 @@ def write_outputs(folder, kind):
             comparison.table.to_csv(),
             render_latex(build_paper_table(comparison)),
             *map(json.dumps, comparison.as_json()["strategies"]),
-            fedsim.table(folder / "fedsim.db", last=2, format="csv"),
+            fedsim.table(folder / "fedsim.db", metric="test_accuracy", last=2, format="csv"),
             json.dumps(reply, separators=(",", ":")),
         ]
     # The last digits of a quantile depend on SciPy's version.
