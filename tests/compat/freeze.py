@@ -22,7 +22,7 @@ HERE = Path(__file__).resolve().parent
 RELEASES = HERE / "releases"
 
 
-def check_out(commit: str, tree: Path) -> str:
+def check_out(commit: str, tree: Path, *, builds_library: bool = True) -> str:
     """Put the source of a commit into `tree`, make it look installed, and return its version."""
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], check=True, capture_output=True).stdout
     subprocess.run(["tar", "-xf", "-"], input=archive, cwd=tree, check=True)
@@ -30,7 +30,7 @@ def check_out(commit: str, tree: Path) -> str:
     info = tree / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
     info.mkdir()
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: {project['version']}\n")
-    if (build := tree / "clients/kernels/native/build.py").exists():
+    if builds_library and (build := tree / "clients/kernels/native/build.py").exists():
         subprocess.run([sys.executable, "-P", build], check=True)
     return str(project["version"])
 

@@ -94,7 +94,7 @@ def list_trials():
 def test_a_lab_upgrades(release, roles, tmp_path, monkeypatch, caplog):
     source = tmp_path / "source"
     source.mkdir()
-    check_out(COMMITS[release], source)
+    check_out(COMMITS[release], source, builds_library=False)
     scenario = json.dumps(TUNED | {"metrics": {"store": roles.owner}})
     environment = os.environ | {"PYTHONPATH": str(source)}
     subprocess.run([sys.executable, "-c", OLD_LAB, release, scenario], env=environment, check=True)
