@@ -22,6 +22,7 @@ from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.data.traits import read_data_traits
+from fedsim.metrics.doubts import is_held_out_score
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
 from fedsim.scenario.card import Card, PublishedResult
@@ -270,6 +271,9 @@ def reproduce(
     shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
     release = find_earlier_release(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
     study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, release=release, baseline=baseline)
+    if added and is_held_out_score(card.shown_columns[0]):
+        # Tables and figures then show the metric of the verdict.
+        study = replace(study, metric=card.shown_columns[0])
     runs = study.list_runs()
     added_runs = [run for run in runs if run.entry in added]
     card = mark_oracles(card, added_runs, report)

@@ -61,7 +61,10 @@ def _describe_shortfall(shortfall: Shortfall, summaries: Summaries) -> str:
         note += ", on average"
     if len(worst) == len(shares):
         return f"{note}."
-    return f"At worst ({_name_first(worst, shares)}), {note}; at best, {100 * min(shares.values()):.3g}%."
+    least = min(shares.values())
+    return (
+        f"{100 * least:.3g}% to {100 * most:.3g}% of the {shortfall.words}; the most with {_name_first(worst, shares)}."
+    )
 
 
 def _name_first(rows: list[Row], among: Collection[Row]) -> str:

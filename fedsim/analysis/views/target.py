@@ -32,7 +32,7 @@ def build_target_table(costs: TargetCosts) -> Table:
     columns["reached"] = [f"{row.num_reached}/{len(row.costs)}" for row in rows]
     columns["rounds"] = [_format_rounds(row) for row in rows]
     if any(isfinite(row.median.virtual_s) for row in rows):
-        columns[_name_time(costs)] = [_format_amount(row.median.virtual_s) for row in rows]
+        columns[_name_time(costs)] = [_format_time(costs, row) for row in rows]
     columns["MB"] = [_format_amount(row.median.bytes / 1e6) for row in rows]
     columns[""] = ["*" if costs.is_unbeaten(row) else "" for row in rows]
     table = Table.from_columns(f"{_name_target(costs)} (median over seeds)", columns, _list_notes(costs))
@@ -90,6 +90,12 @@ def _format_rounds(row: CostRow) -> str:
     return f"{row.median.rounds:,.10g}" if row.median.is_reached else NOT_REACHED
 
 
+def _format_time(costs: TargetCosts, row: CostRow) -> str:
+    text = _format_amount(row.median.virtual_s)
+    is_reliable = costs.runs.find_doubts(TIME_AXIS).keys().isdisjoint(row.run_ids)
+    return text if is_reliable else f"? {text}"
+
+
 def _format_amount(value: float) -> str:
     if not isfinite(value):
         return "–"
@@ -109,4 +115,4 @@ def _list_notes(costs: TargetCosts) -> Iterator[str]:
         yield f"The model is evaluated every {every} rounds, so it may have reached the target earlier."
     if doubts := costs.runs.find_doubts(TIME_AXIS):
         reason = next(iter(doubts.values()))
-        yield f"The time is unreliable in {len(doubts)} of {len(runs)} runs; in the first, {reason}."
+        yield f"?: the time is unreliable in {len(doubts)} of {len(runs)} runs; in the first, {reason}."
