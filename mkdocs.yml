@@ -37,6 +37,7 @@ plugins:
         reference/releases.md: compatibility.md
         reference/metrics-service.md: how-to/lab-service.md
         reference/dashboard-charts.md: how-to/results.md
+        reference/result-tables.md: how-to/tables-and-figures.md
 markdown_extensions:
   - tables
   - admonition
@@ -56,21 +57,11 @@ validation:
   nav: {omitted_files: warn}
 nav:
   - Home: index.md
-  - The main path:
+  - Start here:
       - quickstart.md
-      - how-to/write-a-scenario.md
-      - Client sampling: how-to/client-sampling.md
-      - Datasets and non-IID data: how-to/non-iid-data.md
-      - Compare and tune: how-to/compare-and-tune.md
-      - Your fleet's log: how-to/fleet-logs.md
-      - What absence costs: how-to/explain.md
-      - Results and figures: how-to/results.md
-      - how-to/checkpoint-and-resume.md
-      - Your own data: how-to/your-own-data.md
-      - how-to/custom-model.md
-      - how-to/write-your-own-method.md
-      - how-to/performance.md
-      - Clusters and containers: how-to/clusters.md
+      - start/compare-strategies.md
+      - start/plan-a-deployment.md
+      - start/test-your-method.md
   - concepts.md
   - limitations.md
   - compatibility.md
@@ -78,7 +69,17 @@ nav:
       - how-to/install.md
       - Troubleshooting: how-to/troubleshooting.md
       - Migrate to fedsim: how-to/migrate.md
+  - Scenarios:
+      - how-to/write-a-scenario.md
+      - Client sampling: how-to/client-sampling.md
+      - Fleet logs: how-to/fleet-logs.md
+      - Datasets and non-IID data: how-to/non-iid-data.md
+  - Runs and studies:
+      - Compare and tune: how-to/compare-and-tune.md
+      - What absence costs: how-to/explain.md
+      - how-to/checkpoint-and-resume.md
   - Results:
+      - Files and the dashboard: how-to/results.md
       - Per-client evaluation: how-to/per-client-evaluation.md
       - how-to/predict.md
       - how-to/branch-a-run.md
@@ -97,16 +98,21 @@ nav:
       - how-to/differential-privacy.md
       - how-to/attacks.md
   - Kinds of data:
+      - Your own data: how-to/your-own-data.md
       - Time series: how-to/time-series.md
       - Text: how-to/text.md
       - Large datasets: how-to/large-datasets.md
       - Segmentation and survival: how-to/segmentation-and-survival.md
   - Your own code:
+      - how-to/custom-model.md
+      - how-to/write-your-own-method.md
       - Plugins: how-to/plugins.md
       - Custom loss and metrics: how-to/custom-loss-and-metrics.md
       - Flower: how-to/flower.md
       - Deploy with Flower: how-to/deploy-with-flower.md
   - Speed:
+      - how-to/performance.md
+      - Clusters and containers: how-to/clusters.md
       - how-to/native-kernel.md
       - GPUs: how-to/gpus.md
   - Explanation:
@@ -150,17 +156,14 @@ nav:
       - reference/command-line.md
       - reference/python-api.md
       - reference/paper-reproductions.md
-      - Inputs:
+      - Exact rules:
           - Table formats: reference/table-formats.md
-      - Training:
           - Traces: reference/traces.md
           - Gossip: reference/gossip.md
           - Privacy accounting: reference/privacy.md
           - Tuning: reference/tuning.md
           - Branching: reference/branching.md
-      - Outputs:
           - Files of a run: reference/run-folder.md
-          - Result tables: reference/result-tables.md
           - Marks on bias and variance: reference/marks.md
   - Reports:
       - The benchmark of rare clients: cards/benchmark.md

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
+from markdown.extensions.toc import slugify
 
 import fedsim
 from fedsim import strategies
@@ -72,6 +73,14 @@ def test_file_links_point_to_existing_files() -> None:
         if "://" not in target and not (page.parent / target).exists()
     ]
     assert broken == []
+
+
+def test_links_from_outside_the_site_point_to_existing_headings() -> None:
+    """MkDocs checks the links of the manual itself."""
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md")):
+        for target, anchor in re.findall(r"\]\(([^):#]+\.md)#([^)]+)\)", page.read_text()):
+            headings = re.findall(r"^#+ (.*)", (page.parent / target).read_text(), re.MULTILINE)
+            assert anchor in [slugify(heading, "-") for heading in headings], (page.name, target)
 
 
 def test_complete_scenarios_in_the_manual_are_valid() -> None:

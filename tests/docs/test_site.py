@@ -24,11 +24,21 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.slow
 def test_addresses_of_merged_pages_redirect(site: Path) -> None:
-    merged = {"explanation/findings": "published-numbers", "how-to/custom-strategy": "write-your-own-method"}
-    for old, new in merged.items():
+    merged = re.findall(r"^ +(\S+)\.md: (\S+)\.md$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    assert ("how-to/platforms", "how-to/install") in merged
+    for old, new in merged:
         page = site / f"{old}.html"
-        assert f'http-equiv="refresh" content="0; url={new}.html"' in page.read_text()
-        assert page.with_stem(new).is_file()
+        (address,) = re.findall(r'http-equiv="refresh" content="0; url=(.*?)"', page.read_text())
+        assert (page.parent / address).samefile(site / f"{new}.html")
+
+
+@pytest.mark.slow
+def test_the_address_of_each_card_leads_to_its_report(site: Path) -> None:
+    overview = (site / "reference/paper-reproductions.html").read_text()
+    links = dict(re.findall(r'<a id="([\w-]+)"></a><a href="(.*?)"', overview))
+    assert set(links) == {path.stem for path in ROOT.glob("docs/cards/*.json")}
+    for name, address in links.items():
+        assert f"fedsim reproduce {name}" in (site / "reference" / address).read_text()
 
 
 @pytest.mark.browser

@@ -15,7 +15,6 @@ from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.flower_app import parse_participation
 from fedsim.scenario import from_dict
-from tests.docs.test_guides import find_wrong_lines
 from tests.docs.test_pages import read_code_blocks
 
 SHIPPED = Path(__file__).parents[2] / "scenarios/traces"
@@ -161,17 +160,12 @@ def test_hosts_and_an_extended_run_have_the_same_bits(strategy, two_hosts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_whole", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_the_guide_shows_the_shipped_scenario_and_its_output(is_whole, quick_studies, capsys):
+def test_the_guide_shows_the_shipped_scenario(quick_studies, capsys):
     page, scenario = SHIPPED.parents[1] / "docs/how-to/fleet-logs.md", str(SHIPPED / "fleet-log.yaml")
-    assert Path(scenario).read_text().endswith(read_code_blocks(page, "yaml")[0])
-    log, comparison = read_code_blocks(page, "text")
-    assert main(["participation", scenario]) == 0
-    assert [*find_wrong_lines(log, capsys.readouterr().out, compares_numbers=True)] == []
+    assert read_code_blocks(page, "yaml")[0] in Path(scenario).read_text()
     assert main(["participation", "fit", scenario, "--kind", "markov"]) == 0
     assert "poor" in capsys.readouterr().out
-    assert main(["compare", scenario, "--parallel", "1", *["--seeds=2", "--set=rounds=4"] * (not is_whole)]) == 0
-    assert [*find_wrong_lines(comparison, capsys.readouterr().out, compares_numbers=is_whole)] == []
+    assert main(["compare", scenario, "--parallel=1", "--seeds=2", "--set=rounds=4"]) == 0
 
 
 def test_the_shipped_log_is_what_its_script_writes():

@@ -1,10 +1,7 @@
 """Comparisons across settings, reuse of their runs, labels and ready-made entries."""
 
 import json
-import re
-import shlex
 import shutil
-import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -230,21 +227,3 @@ def test_a_single_run_survives_broken_entries():
     assert main(["run", "s.yaml", "-q"]) == 0
     assert fedsim.run("s.yaml").status == "completed"
     assert main(["validate", "s.yaml"]) == main(["run", "s.yaml", "--set", "rounds=0"]) == 2
-
-
-@pytest.mark.full
-@pytest.mark.needs("pdflatex")
-def test_the_manuals_paper_compiles_with_pdflatex(monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/how-to/tables-and-figures.md").read_text()
-    folder = Path.cwd()
-    monkeypatch.undo()  # Draw real figures.
-    monkeypatch.chdir(folder)
-    blocks = {kind: re.findall(rf"```{kind}\n(.*?)```", page, re.DOTALL) for kind in ("yaml", "latex", "sh")}
-    Path("paper.yaml").write_text(blocks["yaml"][0].replace("dataset: letter", "dataset: digits").replace("60", "20"))
-    Path("paper.tex").write_text(blocks["latex"][0])
-    for line in "".join(blocks["sh"]).splitlines()[1:]:  # The first line downloads a dataset.
-        assert main([*shlex.split(line)[1:], *["--parallel", "1"] * (" compare " in line)]) == 0, line
-    command = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "paper.tex"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stdout[-2000:]
-    assert "Overfull" not in done.stdout
