@@ -120,7 +120,7 @@ def shoot_study(browser: Browser, store: Store, out: Path) -> None:
     compared = "&".join(f"run={row.run}" for row in rows)
     pages = {
         "study": ("", ".runs"),
-        "compare": (f"compare?{compared}&metric=test_accuracy&metric=sampling_variance", "#results"),
+        "compare": (f"compare?{compared}&metric=test_accuracy&metric=sampling_variance", ".panel"),
         "run": (f"runs/{rows[0].run}", ".panel"),
         **{f"trials-{study}": (f"?trials={study}", ".runs") for study in Trials(store).list_studies()},
     }

@@ -38,6 +38,7 @@ from rare_clients import (
     tabulate_averaged,
     tabulate_fleet,
     tabulate_gossip,
+    tabulate_headline,
 )
 
 from fedsim.analysis.cards.files import JSON_FILE
@@ -147,6 +148,7 @@ def build_pages() -> dict[str, str]:
         "not run": format_missing_cards(missing),
         "experiments": _format_experiments(recorded),
         "published": _format_published(recorded),
+        "headline table": join_cells(*tabulate_headline(recorded)),
         "headline numbers": _count_experiments(recorded),
         "changed": _format_changes(recorded),
         "first runs smoothed": format_smoothed_first_runs(),

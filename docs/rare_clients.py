@@ -23,6 +23,10 @@ GOSSIP_METRICS = {
     "Gossip": ["test_accuracy", "node_accuracy_mean"],
     "Gossip with balance": ["test_accuracy", "node_accuracy_mean"],
 }
+HEADLINE_METHODS = {name: name for name in ("FedAvg", "FedVARP", "FedStale", "FedAU")} | {
+    "Gossip": "Gossip with balance"
+}
+"""The README's columns, with their labels in the cards."""
 MARKS = {"above": "▲", "below": "▼", "": ""}
 Result = Mapping[str, Any]
 
@@ -97,6 +101,19 @@ def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list
                 traffic.append(f"{sent / 1e9:.1f}")
             rows.append([f"{task}, {setting}", *accuracies, " / ".join(traffic)])
     return ["mean model / own models", "FedAvg", "`churn`", "`rare`", "GB sent by FedAvg / `churn` / `rare`"], rows
+
+
+def tabulate_headline(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and the main methods' accuracies on the phones and under `unequal`."""
+    comparisons = {
+        "Each client is online when a random real phone was (averaged models)": results[FLEET]["comparison"],
+        "A client's labels decide how often it is online": results["rare-clients"]["settings"]["unequal"],
+    }
+    rows = []
+    for title, comparison in comparisons.items():
+        scores = {entry["label"]: _read_percent(entry, "test_accuracy") for entry in comparison["strategies"]}
+        rows.append([title, *(f"{fmean(scores[label].values()):.1f}" for label in HEADLINE_METHODS.values())])
+    return ["Accuracy on CIFAR-10 (%)", *HEADLINE_METHODS], rows
 
 
 def tabulate_fleet(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:

@@ -13,6 +13,6 @@ compare:
   - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau
   - {name: gossip, preset: churn, evaluate_nodes: 10, label: Gossip}
-tune: {budget: 12}  # Each method gets 12 runs to find its learning rates.
+tune: {budget: 28}  # Each method gets 28 runs to find its learning rates.
 seeds: 10
 engine: {nodes: 1}  # Runs this small are faster without splitting their clients.
