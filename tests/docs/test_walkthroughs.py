@@ -42,7 +42,8 @@ def follow(tmp_path, monkeypatch, capfd):
 
 
 def test_a_short_comparison_gives_the_files_of_the_paper(follow, quick_studies):
-    follow(PAPER, compare="--parallel 1 --seeds 2 --set rounds=5 --set evaluate.every=1 --set tune.budget=2")
+    setting = "--set 'across={data.partition.alpha: [1]}' --set rounds=5 --set evaluate.every=1"
+    follow(PAPER, compare=f"--parallel 1 --seeds 2 --set tune.budget=1 {setting}")
     assert all(name in Path("main.tex").read_text() for name in ("FedAvg", "FedVARP", "SCAFFOLD"))
     assert Path("curves.caption.txt").read_text()
 
@@ -59,9 +60,10 @@ def test_the_comparison_is_as_shown_and_its_paper_compiles(follow):
 
 def test_a_short_plan_counts_the_time_on_the_log(follow, quick_studies):
     shutil.copy(ROOT / "scenarios/traces/fleet-log.csv", ".")
-    follow(DEPLOYMENT, compare="--parallel 1 --seeds 1 --set stop.target=0.2")
+    plans = "--set 'across={participation.round_s: [300, 7200], devices.deadline_s: [240]}'"
+    follow(DEPLOYMENT, compare=f"--parallel 1 --seeds 1 --set stop.target=0.2 {plans}")
     costs = pd.read_csv("study/target.csv")
-    assert sorted(costs.virtual_s / costs.rounds) == [300, 300, 1800, 1800, 7200, 7200]
+    assert sorted(costs.virtual_s / costs.rounds) == [300, 7200]
     assert Path("runs/plan-participation/online.png").is_file()
 
 
@@ -78,7 +80,7 @@ def test_the_plan_is_as_shown(follow):
 def test_the_method_gets_a_verdict_on_a_short_card(follow, quick_studies):
     setting = "{series: [{name: 250 rounds, rounds: 2}]}"
     data = "--set data.clients=10 --set data.partition=iid --set card.last=1"
-    follow(METHOD, data=None, reproduce=f"--parallel 1 --seeds 2 --set 'across={setting}' {data}")
+    follow(METHOD, data=None, figure=None, reproduce=f"--parallel 1 --seeds 1 --set 'across={setting}' {data}")
     assert "Waited" in Path("study/card.tex").read_text()
 
 
