@@ -12,7 +12,7 @@ from typing import Any
 
 COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#6A2C9E", "#56B4E9", "#2B2B2B", "#8A7B00")
 DARK_COLORS = ("#3D9FE0", "#FF8C42", "#2FC79A", "#E79BC6", "#A98BFF", "#A5DCFF", "#D5DAE0", "#8F9E24")
-DASHES = ((), (5, 1.5), (1, 1.2), (6, 1.5, 1, 1.5), (3, 1), (8, 2), (), (2, 2))
+DASHES = ((), (5, 1.5), (1, 1.2), (6, 1.5, 1, 1.5), (3, 1), (8, 2), (8, 1.5, 1, 1.5, 1, 1.5), (2, 2))
 """The lengths of dashes and gaps, in line widths."""
 AREA_COLORS = (
     "#332288",
