@@ -63,11 +63,11 @@ class SplitFixer:
         if self._splits_by_seed(scenario) or (
             is_custom and self._differ(scenario, replace(scenario, seed=scenario.seed ^ 1))
         ):
-            yield "The test set changes with the seed, so tuning may have met test examples."
+            yield "The test set changes with the seed, so tuning may have used test examples."
         if read_data_traits(scenario.data).test_per_client and not _is_split_by_time(scenario):
-            yield "Each seed redraws the clients' own test sets (`test_per_client`), so tuning used some of their examples."
+            yield "Each seed redraws the clients' own test sets (`test_per_client`), so tuning used some of their data."
         if scenario.evaluate.held_out is not None:
-            yield "Each seed redraws the held-out clients (`evaluate.held_out`), so tuning used some of their examples."
+            yield "Each seed redraws the held-out clients (`evaluate.held_out`), so tuning used some of their data."
 
     def _differ(self, one: Scenario, other: Scenario) -> bool:
         """Compare two test sets of a custom dataset. Only its result shows whether it has one, or uses the seed."""
