@@ -107,7 +107,7 @@ class MethodSearch:
                 )
         for key in ("data.test_fraction", "data.test_rows", "data.test_after"):
             if _get_by_dotted_key(trial, key) != _get_by_dotted_key(whole, key):
-                yield f"The trials have another `{key}`, so tuning may have met test examples."
+                yield f"The trials have another `{key}`, so tuning may have used test examples."
 
     def _is_valid(self, point: Point) -> bool:
         try:
