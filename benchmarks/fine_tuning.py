@@ -61,7 +61,8 @@ def read_rows(case: Case, options: argparse.Namespace) -> Any:
     if case.classifies and options.banking77:
         return pd.read_csv(options.banking77)
     if not case.classifies and options.alpaca:
-        return pd.read_json(options.alpaca)
+        rows = pd.read_json(options.alpaca)
+        return rows[rows["output"].str.strip() != ""]
     generator = np.random.default_rng(0)
 
     def draw(typical: int, spread: float) -> list[str]:
