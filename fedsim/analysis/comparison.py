@@ -89,7 +89,9 @@ class Comparison(ComparisonStatistics):
 
     @cached_property
     def _costs(self) -> TargetCosts | None:
-        return self.requested_target and TargetCosts({"": self._results}, self.requested_target)
+        if self.requested_target is None:
+            return None
+        return TargetCosts({"": self._results}, self.requested_target)
 
     def __repr__(self) -> str:
         return (

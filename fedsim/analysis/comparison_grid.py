@@ -98,7 +98,9 @@ class ComparisonGrid:
     @cached_property
     def _costs(self) -> TargetCosts | None:
         target = next(iter(self.comparisons.values())).requested_target
-        return target and TargetCosts({setting: one._results for setting, one in self.comparisons.items()}, target)
+        if target is None:
+            return None
+        return TargetCosts({setting: one._results for setting, one in self.comparisons.items()}, target)
 
     @cached_property
     def _main_table(self) -> MainTable:

@@ -30,7 +30,7 @@ class ForgetsUpdates(Protocol):
 
 def read_max_update_age(strategy: Strategy) -> int | None:
     """Return the age up to which a strategy reads stored updates, or None if it reads all or none."""
-    rule = strategy.rule
+    rule: object = strategy.rule
     if not strategy.stores_updates or not isinstance(rule, ForgetsUpdates):
         return None
     age: object = rule.get_max_update_age()

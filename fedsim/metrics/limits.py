@@ -7,7 +7,8 @@ were sent to a service can have any form.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, Literal, NamedTuple
+from dataclasses import dataclass
+from typing import Final, Literal
 
 from fedsim.metrics.summary_types import Summary
 
@@ -20,7 +21,8 @@ OFFLINE_CLIENTS = "offline_clients"
 """The early warning about a trace. At the end of the run, `NEVER_CONTRIBUTED` has the exact count."""
 
 
-class Shortfall(NamedTuple):
+@dataclass(frozen=True)
+class Shortfall:
     """Two keys of the section `attendance`, and the words that follow "3 of 10"."""
 
     part: str

@@ -112,7 +112,9 @@ class Sweep:
 
     @cached_property
     def _costs(self) -> TargetCosts | None:
-        return self._target and TargetCosts(self._settings, self._target)
+        if self._target is None:
+            return None
+        return TargetCosts(self._settings, self._target)
 
     @property
     def failed(self) -> list[SweepRun]:

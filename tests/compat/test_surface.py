@@ -21,6 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*import fedsim\\.(strategies|cl
 CHANGED_DEFAULTS = {
     ("0.1", "Scenario", "engine"): "`auto` gives the same results as `serial`",
     ("0.1", "Npz", "divide_by"): "null divides by 1, and only rejects bytes in a new run",
+    ("0.9", "Table", "repeated_times"): "`auto` only accepts tables that `error` refused, and has its hash",
 }
 CHANGED_SIGNATURES = {
     # Both forms work; test_programs.py shows it.

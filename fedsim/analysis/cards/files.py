@@ -60,7 +60,7 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     sections += [HtmlReportSection.from_table(result.runs_table), HtmlReportSection("How to reproduce", command)]
     sections += [replace(HtmlReportSection.from_table(table), leads=True) for table in result.verdict_tables]
     target = result.comparison.requested_target
-    sections += write_target_files(folder, title, target and TargetCosts(result.results, target))
+    sections += write_target_files(folder, title, None if target is None else TargetCosts(result.results, target))
     panels = name_methods(result.panels, result.comparison._results.methods)
     atomic_write(folder / HTML_FILE, page(title, panels, sections).encode())
     if "" in result.comparisons:

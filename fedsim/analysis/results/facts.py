@@ -340,8 +340,8 @@ def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
         by_subject.setdefault("" if counts.keys() == {*names} else ", ".join(names), []).append(text)
     notes = [_as_sentence(text) for text in by_subject.pop("", ())]
     notes += [" ".join([f"{who}: {first}.", *map(_as_sentence, more)]) for who, (first, *more) in by_subject.items()]
-    if ERROR_RATIO in metrics and (counts := [*_count_probed_rounds(settings)]):
-        notes.insert(0, f"Update error: {describe_update_error(counts)}.")
+    if ERROR_RATIO in metrics and (probed := [*_count_probed_rounds(settings)]):
+        notes.insert(0, f"Update error: {describe_update_error(probed)}.")
     return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
 
 

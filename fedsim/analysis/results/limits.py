@@ -7,10 +7,11 @@ from collections.abc import Collection, Iterator, Mapping
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import add_setting
 from fedsim.metrics.limits import OFFLINE_CLIENTS, SHORTFALLS, Shortfall, read_limits
+from fedsim.metrics.summary_types import Summary
 
 Row = tuple[str, str]
 """A method's name and a setting."""
-Summaries = Mapping[Row, list[object]]
+Summaries = Mapping[Row, list[Summary]]
 
 
 def list_limits(settings: Mapping[str, Results]) -> Iterator[str]:

@@ -512,7 +512,7 @@ class RunSet:
         Its settings, such as "FedAvg, α = 0.1", differ in their dashes.
         """
         labels = list(labels)
-        planned = {}
+        planned: dict[str, int] = {}
         for name, style in {run.entry.name: run.entry.style for run in self.runs if run.entry}.items():
             own = [name] if name in labels else [label for label in labels if label.startswith(f"{name}, ")]
             planned |= {label: style + NUM_COLORS * k for k, label in enumerate(sorted(own, key=sort_naturally))}

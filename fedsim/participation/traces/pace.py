@@ -114,7 +114,8 @@ class Pace:
     @cached_property
     def _slots_per_pass(self) -> int:
         return max(
-            ceil(max(trace.lengths_s.max(), trace.until_s - trace.begin_s) / trace.round_s) for trace in self._traces
+            ceil(max(float(trace.lengths_s.max()), trace.until_s - trace.begin_s) / trace.round_s)
+            for trace in self._traces
         )
 
     @cached_property

@@ -34,7 +34,8 @@ class Timetable:
                 f"participation.pace: the clients of round {np.max(rounds)} are needed in advance, but under `ready` "
                 "they follow from the training; use `pace: fixed`"
             )
-        return self.slots[np.asarray(rounds) - 1]
+        slots: Ids = self.slots[np.asarray(rounds) - 1]
+        return slots
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -273,7 +273,7 @@ class _Reader:
         is_blank = np.all([np.isnan(part.values) & ~part.is_text for part in own], axis=0)
         return pc.if_else(is_blank, "", cells), format
 
-    def _parse_numbers(self, roles: list[str]) -> Vector | None:
+    def _parse_numbers(self, roles: Sequence[str]) -> Vector | None:
         """Return the times as numbers with the file's decimal mark, unless they begin with dates."""
         if any(len(self.roles[role]) > 1 for role in roles):
             return None

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from fedsim.core.config.input_files import resolve_path
 from fedsim.data.table import Table
 from fedsim.participation.processes.trace import Trace
-from fedsim.scenario.checks.needs import Key, walk_availability
+from fedsim.scenario.checks.features import Key
+from fedsim.scenario.checks.needs import walk_availability
 from fedsim.scenario.scenario import Scenario
 
 _LATER_ROWS = (
