@@ -220,6 +220,17 @@ def test_a_file_that_is_data_and_trace_gets_a_warning():
     assert not warned(AFTER, participation=trace | {"file": "log.csv"})
 
 
+@pytest.mark.parametrize(("file", "is_advised"), [("events.csv", False), ("part.csv", True)])
+def test_random_devices_are_advised_only_if_a_client_has_none(file, is_advised, caplog):
+    events = make_events()
+    events[events.time >= "2024-03-10"].to_csv("part.csv", index=False)
+    trace = {"kind": "trace", "file": file, "timeout_s": 86400, "round_s": 86400}
+    build(AFTER, "linear-regression", participation=trace)
+    newcomers = (events.groupby("user").time.min() >= AFTER["test_after"]).sum()
+    assert f"left out: {newcomers} of" in caplog.text
+    assert ("assign: random" in caplog.text) == is_advised
+
+
 @pytest.mark.parametrize(
     "lookup", ["self.items({})", "self.items.weight[{}]", "nn.functional.one_hot({}, 9).float() @ self.items.weight"]
 )

@@ -35,9 +35,12 @@ def match_devices(
         if len(unknown) == len(owners):
             text = f"{example}, and no other device is a client; {_REMEDY}"
             raise ScenarioError([Problem(str(log.path), int(log.lines[first]), 1, "client", text)])
-        counted = f"devices without data are left out: {len(unknown):,} of {len(owners):,}"
+        counted = f"devices without training data are left out: {len(unknown):,} of {len(owners):,}"
         where = f"in line {log.lines[first]}, " if log.lines[first] else ""
-        warn_about_reading(log.path, f"{counted}; {where}the client {example}; {_REMEDY}")
+        # If every client is in the log, a random device would only separate its availability from its data.
+        has_all_clients = np.isin(np.arange(scope.num_clients), owners).all()
+        advice = "every client has its own device" if has_all_clients else _REMEDY
+        warn_about_reading(log.path, f"{counted}; {where}the client {example}; {advice}")
     warn_about_reading(log.path, match.warning)
     if isinstance(world, NamedGroupEnvironment):
         owners = np.where(owners == UNKNOWN, UNKNOWN, world.renumber(owners))
