@@ -12,6 +12,7 @@ from fedsim.core import Strategy
 from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.metrics.catalog import MetricCatalog, build_catalog
+from fedsim.metrics.metric import Metric
 from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import hash_object_contents
@@ -33,15 +34,33 @@ def find_plugins(scenario: Scenario) -> dict[str, PluginRef]:
 
 def build_run_catalog(scenario: Scenario) -> MetricCatalog:
     """Return the catalog of the metrics that a run of this scenario can report."""
-    files = []
-    for plugin in find_plugins(scenario).values():
-        # An instance, or a subclass in a notebook, has no files of its own.
-        cls = plugin.target if isinstance(plugin.target, type) else type(plugin.target)
-        for name in (plugin.module, *(base.__module__ for base in cls.__mro__)):
-            if name in sys.modules and (file := vars(sys.modules[name]).get("__file__")):
-                files.append(file)
-        files += map(str, plugin.files.values())
+    files = [file for plugin in find_plugins(scenario).values() for file in _list_files(plugin)]
     return build_catalog(scenario.task, files)
+
+
+def find_metric_clashes(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (key path, warning) for each plugin's metric that an earlier plugin defines differently."""
+    # This is no error, because files that guard their call of `register` run together in releases up to 0.9.
+    first: dict[str, tuple[PluginRef, Metric]] = {}
+    for key, plugin in find_plugins(scenario).items():
+        # Each compared rule has runs of its own.
+        if key.startswith("compare."):
+            continue
+        for name, metric in build_catalog(None, _list_files(plugin)).plugin_metrics.items():
+            owner, kept = first.setdefault(name, (plugin, metric))
+            if metric != kept:
+                text = f"{owner.text} and {plugin.text} both register the metric {name}"
+                yield tuple(key.split(".")), f"{text}, and the run uses only the first definition; rename one metric"
+
+
+def _list_files(plugin: PluginRef) -> list[str]:
+    files = []
+    # An instance, or a subclass in a notebook, has no files of its own.
+    cls = plugin.target if isinstance(plugin.target, type) else type(plugin.target)
+    for name in (plugin.module, *(base.__module__ for base in cls.__mro__)):
+        if name in sys.modules and (file := vars(sys.modules[name]).get("__file__")):
+            files.append(file)
+    return [*files, *map(str, plugin.files.values())]
 
 
 def list_plugin_classes(scenario: Scenario) -> list[type]:

@@ -15,7 +15,7 @@ from fedsim.metrics import METRICS, Metric, higher_is_better, register
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.registration import load_builtin_metrics
 from fedsim.plugins import registrations
-from fedsim.scenario import from_dict
+from fedsim.scenario import find_warnings, from_dict
 from fedsim.scenario.plugins import build_run_catalog
 
 SCENARIO = {"name": "s", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
@@ -135,6 +135,32 @@ def test_two_rules_share_the_metric_of_a_file_that_both_import(by_module_name, t
         rules = ["first_user:Mine", "second_user:Mine"]
     assert [list_own(rule) for rule in rules] == [{"factor": 1}] * 2
     assert build_run_catalog(load("fedavg")).find("factor") is None
+
+
+def write_hook(code):
+    hook = "from fedsim.core import EvaluationHook\nclass Hook(EvaluationHook):\n"
+    write("hook", code + hook + "    def evaluate(self, server, test):\n        return {}\n")
+    return {"hooks": ["./hook.py:Hook"]}
+
+
+def test_a_warning_names_two_plugins_that_define_one_metric_differently():
+    rule = write("rule", declare(1))
+    evaluate = write_hook(declare(2))
+    single = load(rule, evaluate=evaluate)
+    assert build_run_catalog(single).find("factor").of(None) == 1
+    study = from_dict(SCENARIO | {"evaluate": evaluate, "compare": ["fedavg", rule]})
+    for scenario in (single, study):
+        (warning,) = map(str, find_warnings(scenario))
+        assert warning.index("rule.py") < warning.index("hook.py") < warning.index("factor")
+    assert not list(find_warnings(from_dict(SCENARIO | {"compare": [rule, write("copy_of_rule", declare(3))]})))
+
+
+@pytest.mark.parametrize("code", ["import common\n", "register(Metric('factor', '1', 'a factor'))\n"])
+def test_two_plugins_may_share_a_definition(code):
+    write("common", declare(1))
+    scenario = load(write("rule", code), evaluate=write_hook(code))
+    assert build_run_catalog(scenario).find("factor")
+    assert not list(find_warnings(scenario))
 
 
 @pytest.mark.parametrize("fault", ["1 / 0\n", declare(2), declare(2, "train_loss")])

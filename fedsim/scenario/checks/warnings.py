@@ -34,6 +34,7 @@ from fedsim.scenario.checks.strategy.gossip import find_ineffective_gossip_optio
 from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
 from fedsim.scenario.client_hooks import list_client_hooks
 from fedsim.scenario.lost_values import find_lost_values
+from fedsim.scenario.plugins import find_metric_clashes
 from fedsim.scenario.scenario import Scenario, Variant
 from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
@@ -165,6 +166,7 @@ def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], s
     """Yield the warnings that an entry of `compare:` can cause without setting their key."""
     if outsized := explain_outsized_stored_updates(scenario):
         yield ("memory", "of"), outsized
+    yield from find_metric_clashes(scenario)
     yield from find_late_rounds(scenario)
     yield from find_draws_of_absent_groups(scenario)
     yield from find_rounds_at_zero_rate(scenario)
