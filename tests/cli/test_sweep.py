@@ -74,6 +74,21 @@ def test_sweep_run_equals_the_same_run_on_its_own(swept: tuple[Path, int], tmp_p
     assert (swept[0] / table.loc[5, "folder"] / "rounds.csv").exists()
 
 
+@pytest.mark.usefixtures("quick_studies")
+def test_table_of_many_keys_fits_100_columns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    grid = (
+        "sweep: {participation.probabilities: [0.01, 1.0], strategy.server_lr: [0.5], client.local_steps: [1], "
+        "strategy.name: [fedavg], model.name: [point]}"
+    )
+    path = tmp_path / "s.yaml"
+    path.write_text(SCENARIO.partition("sweep:")[0] + grid)
+    assert main(["sweep", str(path), "--out", str(tmp_path / "all"), "--parallel", "1", "--quiet"]) == 0
+    table = capsys.readouterr().out.partition("\nruns\n")[2].partition("\n\n")[0]
+    assert table.split()[:5] == ["probabilities", "server_lr", "local_steps", "strategy.name", "model.name"]
+    assert "never contributed" in table
+    assert max(map(len, table.splitlines())) <= 100
+
+
 def test_swept_rounds_and_completed_rounds_have_separate_columns() -> None:
     ended = RunResult(Path("a"), "stopped", {"rounds": 13})
     table = Sweep(Path(), (SweepRun({"rounds": 100}, from_dict(NOISY), Path("a"), ended),)).table

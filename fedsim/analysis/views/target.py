@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from math import isfinite
 
@@ -76,11 +76,15 @@ def _name_time(costs: TargetCosts) -> str:
     return "simulated s" + (UNRELIABLE if costs.runs.find_doubts(TIME_AXIS) else "")
 
 
-def _shorten_settings(costs: TargetCosts) -> dict[str, str]:
+def shorten_keys(keys: Iterable[str]) -> dict[str, str]:
     """Cut each dotted key to its last part, unless two keys share that."""
-    ends = {key: key.rpartition(".")[2] for setting in costs.settings for key in _KEY.findall(setting)}
+    ends = {key: key.rpartition(".")[2] for key in keys}
     uses = Counter(ends.values())
-    short = {key: end if uses[end] == 1 else key for key, end in ends.items()}
+    return {key: end if uses[end] == 1 else key for key, end in ends.items()}
+
+
+def _shorten_settings(costs: TargetCosts) -> dict[str, str]:
+    short = shorten_keys(key for setting in costs.settings for key in _KEY.findall(setting))
     return {setting: _KEY.sub(lambda key: short[key[0]], setting) for setting in costs.settings}
 
 

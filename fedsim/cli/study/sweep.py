@@ -87,22 +87,33 @@ def sweep(
 
 def _print_answer(result: Sweep, details: bool) -> None:
     from fedsim.analysis.render.text import render_text
-    from fedsim.analysis.results.limits import list_limits
     from fedsim.analysis.target_files import build_target_answer
     from fedsim.study.sweep import CSV_FILE
 
     if result._costs is None:
-        answer = replace(_build_sweep_results_table(result), notes=tuple(list_limits(result._settings)))
+        answer = _format_final_metrics(result)
     else:
-        answer = build_target_answer(result._costs)
+        answer = render_text(build_target_answer(result._costs), ANSWER_WIDTH)
         if details:
             typer.echo(f"\n{_build_sweep_results_table(result).as_text()}")
-    # The table of final metrics has a column for each swept key, and its numbers must not wrap.
-    width = ANSWER_WIDTH
-    if result._costs is None:
-        width = max(width, *map(len, replace(answer, notes=()).as_text().splitlines()))
     files = [CSV_FILE, *sorted(path.name for path in result.folder.glob("target.*"))]
-    typer.echo(f"\n{render_text(answer, width)}\n\n{result.folder}/: {', '.join(files)}, and a folder for each run")
+    typer.echo(f"\n{answer}\n\n{result.folder}/: {', '.join(files)}, and a folder for each run")
+
+
+def _format_final_metrics(result: Sweep) -> str:
+    """Return the table and its limits. To fit, keys are shortened and headings wrap, but numbers never do."""
+    from fedsim.analysis.render.text import render_text
+    from fedsim.analysis.results.limits import list_limits
+    from fedsim.analysis.views.target import shorten_keys
+
+    table = _build_sweep_results_table(result)
+    if max(map(len, table.as_text().splitlines())) > ANSWER_WIDTH:
+        short = shorten_keys(result.points[0].values)
+        table = replace(table, header=tuple(short.get(heading, heading) for heading in table.header))
+    longest_words = tuple(max(heading.split(), key=len) for heading in table.header)
+    narrowest = replace(table, header=longest_words).as_text()
+    width = max(ANSWER_WIDTH, *map(len, narrowest.splitlines()))
+    return render_text(replace(table, notes=tuple(list_limits(result._settings))), width)
 
 
 def _print_run_result(point: SweepRun) -> None:
