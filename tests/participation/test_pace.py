@@ -203,8 +203,11 @@ def test_views_mark_a_time_that_is_not_that_of_the_log(participation, times, wor
     from fedsim.analysis.views.dashboard import Drawing
     from fedsim.scenario.figure import Figure
 
-    run = fedsim.run(describe(participation=participation, devices=SLOW, rounds=3, evaluate={"every": 1}), out="a")
+    run = fedsim.run(
+        describe(participation=participation, devices=SLOW, rounds=3, evaluate={"every": 1}), out="a", verbose=True
+    )
     assert read_times(run) == times
+    assert (f"{times[-1]}, unreliable" in "".join(capsys.readouterr())) == bool(word)
     texts = []
     for options in (["--at", "seconds=20"], ["--metric", "virtual_s"]):
         capsys.readouterr()

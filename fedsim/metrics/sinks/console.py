@@ -288,6 +288,8 @@ def format_run_result(
     for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal", catalog.define)):
         if not is_tenth(name):
             table[catalog.get_title(name)] = f"{totals[name]:,.8g}" if is_measured(name, end.summary) else NOT_MEASURED
+        if name == "virtual_s" and (doubt := end.summary.get("virtual_s", {}).get("unreliable")):
+            table[catalog.get_title(name)] += f", unreliable: {doubt}"
     if staleness := end.summary.get("staleness"):
         median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"
