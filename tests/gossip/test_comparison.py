@@ -65,5 +65,5 @@ def test_dashboard_explains_a_gap_of_zero(run, tab, tmp_path):  # noqa: F811
         (row,) = store.runs()
         for view in ("?y=spectral_gap", f"runs/{row.run}", f"compare?run={row.run}&metric=spectral_gap"):
             page.goto(f"{address}/#/{view}")
-            expect(page.locator(".hint", has_text=ZERO_GAP).first).to_be_visible(timeout=BUSY_MS)
+            expect(page.locator(".hint", has_text=ZERO_GAP.replace("`", "")).first).to_be_visible(timeout=BUSY_MS)
             page.goto("about:blank")

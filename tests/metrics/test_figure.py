@@ -73,9 +73,12 @@ def test_figure_command_follows_the_scenario_section(store: Store, tmp_path: Pat
     (tmp_path / "s.yaml").write_text(f"{SCENARIO}metrics: {{store: results/fedsim.db}}")
     assert main(["figure", "s.yaml", "--out", "a.png"]) == 0
     assert sorted(path.name for path in tmp_path.glob("[ab]*")) == [
+        "a.caption.txt",
         "a.png",
         "a.svg",
+        "b-test-loss-lr-0-1.caption.txt",
         "b-test-loss-lr-0-1.pdf",
+        "b-test-loss-lr-0-2.caption.txt",
         "b-test-loss-lr-0-2.pdf",
     ]
 

@@ -40,8 +40,8 @@ NON_INPUT_FIELDS = {
     ("Scenario", "groups"),
     *((name, "clients") for name in ("ClientGroup", "NamedGroup")),
     *(("TableProbabilities", name) for name in ("column", "client")),
-    *(("LogColumns", name) for name in ("client", "start", "end", "time", "state")),
-    *(("Trace", name) for name in ("online", "time_format", "between")),
+    *(("LogColumns", name) for name in ("client", "start", "end", "time", "state", "duration")),
+    *(("Trace", name) for name in ("online", "time_format", "between", "delimiter", "encoding", "sheet")),
     ("Scenario", "name"),
     ("Scenario", "folder"),  # where inputs are looked for
     ("Hub", "subset"),
@@ -58,7 +58,7 @@ NON_INPUT_FIELDS = {
     ("Domains", "held_out"),
     ("ImageFolder", "rename_labels"),
     *(("Table", name) for name in ("client", "features", "label", "rename_labels", "recording", "missing_values")),
-    *(("Table", name) for name in ("columns", "delimiter", "encoding", "sheet", "time", "time_format")),
+    *(("Table", name) for name in ("columns", "delimiter", "encoding", "sheet", "time", "time_format", "test_after")),
     *(("Table", name) for name in ("text", "text_pair", "prompt", "input", "response")),
     ("HuggingFace", "path"),  # may be a name on the hub, so `HuggingFace.inputs` lists its files
     ("HuggingFace", "revision"),
@@ -80,7 +80,7 @@ NON_INPUT_FIELDS = {
     ("Mlflow", "tracking"),  # an output path
     ("Wandb", "project"),
     ("CheckpointConfig", "path"),  # an output path
-    *(("Card", name) for name in ("title", "ours", "files", "baseline", "columns", "oracles")),  # prose
+    *(("Card", name) for name in ("title", "ours", "files", "baseline", "columns", "oracles", "tuned_in")),  # prose
     *(("Tuning", name) for name in ("grid", "entries", "metric", "trials")),
     *((name, "setting") for name in ("Claim", "PublishedResult")),
     *(("PaperSource", name) for name in ("paper", "code", "commit")),

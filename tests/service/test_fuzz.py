@@ -23,13 +23,13 @@ AS_DECLARED = [
     status_code_conformance, content_type_conformance, response_headers_conformance, response_schema_conformance,
 ]  # fmt: skip
 OPERATIONS = [
-    "GET /api/charts", "GET /api/compare", "GET /api/export", "GET /api/groups", "GET /api/groups/charts",
-    "GET /api/groups/curves", "GET /api/groups/styles",
+    "GET /api/changes", "GET /api/charts", "GET /api/compare", "GET /api/export", "GET /api/groups",
+    "GET /api/groups/charts", "GET /api/groups/curves", "GET /api/groups/styles",
     "GET /api/runs", "GET /api/runs/{run}", "GET /api/runs/{run}/charts", "GET /api/runs/{run}/client-scores",
     "GET /api/runs/{run}/clients", "GET /api/runs/{run}/export", "GET /api/runs/{run}/graph",
     "GET /api/runs/{run}/notices", "GET /api/runs/{run}/participation", "GET /api/runs/{run}/rounds",
     "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /api/runs/{run}/series", "GET /api/table",
-    "GET /api/trials", "GET /healthz", "GET /metrics", "POST /api/deletions", "POST /api/events",
+    "GET /api/target", "GET /api/trials", "GET /healthz", "GET /metrics", "POST /api/deletions", "POST /api/events",
     "POST /api/heartbeats", "POST /api/plans", "POST /api/tags",
 ]  # fmt: skip
 
@@ -37,6 +37,7 @@ OPERATIONS = [
 WITHOUT_INVALID_INPUTS = {
     "GET /api/runs/{run}", "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /healthz",
     "GET /metrics", "GET /api/runs/{run}/client-scores", "GET /api/runs/{run}/graph", "GET /api/trials",
+    "GET /api/changes",
 }  # fmt: skip
 """These operations take no input or accept any text, so no request can violate their schema."""
 VALID, INVALID = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE

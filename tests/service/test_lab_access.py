@@ -169,7 +169,7 @@ def test_the_cells_for_colab_start_a_dashboard_that_accepts_a_proxy(tmp_path, mo
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "environ", {name: text for name, text in os.environ.items() if name != "FEDSIM_TOKEN"})
     monkeypatch.setattr("fedsim.cli.results.serve._serve_until_signal", visit)
-    cells = read_code_blocks(DOCS / "how-to/platforms.md", "text")
+    cells = read_code_blocks(DOCS / "how-to/install.md", "text")
     create, start = (next(cell for cell in cells if word in cell) for word in ("FEDSIM_TOKEN", "fedsim serve"))
     exec(create, {})
     token, pages = capsys.readouterr().out, []

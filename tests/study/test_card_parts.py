@@ -414,7 +414,8 @@ def test_progress_ignores_an_earlier_run_and_keeps_one_that_is_ending(tmp_path):
 
 def test_stored_bytes_count_only_the_updates_that_a_rule_keeps(shipped):
     added = ["fedstale_recent:beta=0", "fedstale_recent:max_age=2"]
-    in_turn = "across.rate.0.participation={kind: schedule, cohorts: [[0], [1], [2], [3]]}"
-    result, _ = run("card.tune=null", in_turn, add=added, only=["often", "seed=1"])
+    in_turn = "kind: schedule, cohorts: [[0], [1], [2], [3]], known_probabilities: [0.25, 0.25, 0.25, 0.25]"
+    Path("tiny.yaml").write_text(CARD.replace("kind: bernoulli, probabilities: 0.9", in_turn))
+    result, _ = run("card.tune=null", add=added, only=["often", "seed=1"])
     none, two = sorted(one.totals["bytes_stored"] for one in result.records if "recent" in one.entry)
     assert two - none == 2 * 8 * 4
