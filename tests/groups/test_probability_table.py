@@ -44,7 +44,8 @@ def test_the_client_column_may_have_another_name(tmp_path):
     process = PROCESS | {"probabilities": LAW | {"client": "site"}}
     assert read(tmp_path, PLAIN.replace("client", "site"), participation=process) == EXPECTED
     with pytest.raises(ScenarioError, match="`client:`"):
-        read(tmp_path, PLAIN.replace("client", "client_id"))
+        read(tmp_path, PLAIN.replace("client", "ward"))
+    assert read(tmp_path, PLAIN.replace("client", "client_id")) == EXPECTED
 
 
 @pytest.mark.parametrize("row", ["Malmö,0.007\n", "Malmö,\n", ""])

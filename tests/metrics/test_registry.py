@@ -45,4 +45,4 @@ def test_every_metric_has_a_meaning_and_a_unit() -> None:
 
 
 def test_only_wall_clock_times_may_differ_between_runs_of_one_scenario() -> None:
-    assert {m.name for m in METRICS.values() if m.unit == "s" and m.reproducible} == {"virtual_s"}
+    assert {m.name for m in METRICS.values() if m.unit == "s" and m.reproducible} == {"virtual_s", "virtual_work_s"}

@@ -16,7 +16,7 @@ UNLIMITED = {
     "a column or a state of a log": "client start end time state online",
     "a weight, which costs nothing": "average_rounds",
     "an interval, a cutoff or a round": """
-        after at audit cutoff every interval joins_at lane_bytes last leaves_at max_bytes max_staleness
+        after at audit cutoff every interval joins_at lane_bytes last leaves_at max_age max_bytes max_staleness
         max_waiting min_characters patience period rounds selection_rounds smooth stride ticks worse_than
     """,
     "an ID or a value": """

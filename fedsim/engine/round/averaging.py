@@ -7,8 +7,8 @@ from typing import Any
 
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.clients.training import Trainer
-from fedsim.engine.round.feature import RoundFeature, RunState, ServerRecord
-from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.engine.round.feature import RoundFeature, RunState
+from fedsim.engine.round.server_loop import ServerLoop, ServerRecord
 from fedsim.server.model_average import move_average
 
 

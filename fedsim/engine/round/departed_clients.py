@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from fedsim.engine.round.feature import RoundFeature, ServerRecord
-from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.server_loop import ServerLoop, ServerRecord
 from fedsim.participation.departures import Departures
 
 

@@ -12,9 +12,9 @@ import numpy as np
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import Vector
 from fedsim.engine.experiment.sampling_variance import mark_probe
-from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState, ServerRecord
+from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
-from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.engine.round.server_loop import ServerLoop, ServerRecord
 from fedsim.metrics.doubts import PROBE_MARKS
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.summary_types import Summary

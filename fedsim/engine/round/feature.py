@@ -17,7 +17,6 @@ from fedsim.metrics.summary_types import Summary
 if TYPE_CHECKING:
     from fedsim.backends.grid import RoundWork
     from fedsim.engine.experiment.client_evaluation import ServerModels
-    from fedsim.engine.round.server_loop import TrainingState
     from fedsim.participation.simulator import RoundAttendance
     from fedsim.server.base import RoundResult
     from fedsim.server.gossip import GossipRoundResult
@@ -55,7 +54,6 @@ class RoundRecord(Generic[ProgressT, OutcomeT]):
     is_changed: bool = True
 
 
-ServerRecord: TypeAlias = "RoundRecord[TrainingState, RoundResult]"
 GossipRecord: TypeAlias = "RoundRecord[object, GossipRoundResult]"
 AnyRecord: TypeAlias = "RoundRecord[object, RoundResult | GossipRoundResult]"
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedsim.core.update_age import mark_recent
-from fedsim.engine.round.feature import RoundFeature, ServerRecord
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.server_loop import ServerRecord
 from fedsim.plugins.errors import PluginError
 
 

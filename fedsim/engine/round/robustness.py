@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedsim.backends.grid import RoundWork
-from fedsim.engine.round.feature import RoundFeature, ServerRecord
-from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.server_loop import ServerLoop, ServerRecord
 from fedsim.metrics.tenths import by_tenth
 from fedsim.server.collusion import add_common_row
 

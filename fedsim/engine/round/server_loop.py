@@ -15,6 +15,7 @@ from fedsim.backends.grid import CollectedReplies, RoundWork
 from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState
 from fedsim.core.state_serialization import SAVED_AS
+from fedsim.engine.round.feature import RoundRecord
 from fedsim.engine.round.loop import CompletedRound, PendingEvaluation, RoundLoop
 from fedsim.engine.round.metrics import RunTotals, compute_round_metrics
 from fedsim.engine.round.plugin_metrics import PluginMetrics
@@ -34,6 +35,9 @@ class TrainingState:
     totals: RunTotals = field(metadata={SAVED_AS: "ledger"})
     compared_rule_states: Mapping[str, RuleState] = field(default_factory=dict, metadata={SAVED_AS: "shadows"})
     selection: Any = None
+
+
+ServerRecord = RoundRecord[TrainingState, RoundResult]
 
 
 @dataclass(kw_only=True)

@@ -12,8 +12,8 @@ from fedsim.core import Population, Rule
 from fedsim.core.contracts import WEIGHT, Ids
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.traits import ABSENT
-from fedsim.engine.round.feature import RoundFeature, ServerRecord
-from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.server_loop import ServerLoop, ServerRecord
 from fedsim.server.base import RoundResult
 from fedsim.strategies.robust import RobustRule
 
