@@ -153,7 +153,8 @@ def test_default_strategies_include_every_linear_rule() -> None:
     short |= {"moon", "fedlc", "fedrs", "fedntd", "feddecorr", "fedsam", "fedcm"}
     others = {name for name, kind in get_catalog().items() if name in short or not getattr(kind, "linear", False)}
     assert {"scaffold", "feddyn", "fedexp", "mimic"} < others
-    assert set(get_catalog()) - set(shown) == others | {"fedstale_recent"}
+    others.add("fedstale_recent")  # It would change the metrics of existing scenarios.
+    assert set(get_catalog()) - set(shown) == others
     assert {name: type(shown[name]) for name in shown if name in get_catalog()} == {
         name: kind for name, kind in get_catalog().items() if name not in others
     }
