@@ -168,3 +168,4 @@ nav:
   - Reports:
       - The benchmark of rare clients: cards/benchmark.md
       - Published numbers: cards/published-numbers.md
+      - Smaller experiments: cards/smaller-experiments.md
