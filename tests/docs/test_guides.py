@@ -74,7 +74,10 @@ def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("guide", [*GUIDES, *FURTHER_GUIDES])
 def test_guide_commands_print_what_the_guide_shows(guide: str, capfd: pytest.CaptureFixture[str], caplog) -> None:
     page = ROOT / "docs" / f"{guide}.md"
-    for name, text in NAMED_FILE.findall(page.read_text()):
+    files = NAMED_FILE.findall(page.read_text())
+    if "quickstart.md#a-first-scenario" in page.read_text():
+        files += NAMED_FILE.findall((ROOT / "docs/quickstart.md").read_text())
+    for name, text in files:
         Path(name).write_text(text)
     printed, commands = "", []
     blocks = re.findall(r"^```(sh|py|python|text)\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
