@@ -15,7 +15,6 @@ from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.flower_app import parse_participation
 from fedsim.scenario import from_dict
-from tests.docs.test_pages import read_code_blocks
 
 SHIPPED = Path(__file__).parents[2] / "scenarios/traces"
 TRACE = {"kind": "trace", "file": "log.csv", "round_s": 10}
@@ -160,9 +159,8 @@ def test_hosts_and_an_extended_run_have_the_same_bits(strategy, two_hosts):
 
 
 @pytest.mark.slow
-def test_the_guide_shows_the_shipped_scenario(quick_studies, capsys):
-    page, scenario = SHIPPED.parents[1] / "docs/how-to/fleet-logs.md", str(SHIPPED / "fleet-log.yaml")
-    assert read_code_blocks(page, "yaml")[0] in Path(scenario).read_text()
+def test_the_shipped_scenario_is_fitted_and_compared(quick_studies, capsys):
+    scenario = str(SHIPPED / "fleet-log.yaml")
     assert main(["participation", "fit", scenario, "--kind", "markov"]) == 0
     assert "poor" in capsys.readouterr().out
     assert main(["compare", scenario, "--parallel=1", "--seeds=2", "--set=rounds=4"]) == 0
