@@ -226,6 +226,19 @@ def test_axes_show_whole_rounds_and_units() -> None:
     assert all(tick == int(tick) for tick in (*axes.get_xticks(), *axes.get_yticks()))
 
 
+@pytest.mark.parametrize(("low", "labels"), [(15, ["20", "50", "200", "500"]), (9, [])])
+def test_a_log_axis_with_one_power_of_ten_labels_further_ticks(low: int, labels: list[str]) -> None:
+    from matplotlib.figure import Figure
+
+    from fedsim.analysis.render.axes import _set_log_scale
+
+    axes = Figure().add_subplot()
+    _set_log_scale(axes, "y")
+    axes.set_ylim(low, 700)
+    shown = [text.get_text() for text in axes.get_yticklabels(minor=True) if low <= text.get_position()[1] <= 700]
+    assert [*filter(None, shown)] == labels
+
+
 def test_a_long_title_has_several_lines_in_latex(tmp_path: Path) -> None:
     made = as_latex(compared(tmp_path, CLEAR, metric="consensus_distance"))
     assert r" & \shortstack{consensus distance\\(norm\textsuperscript{2}) $\downarrow$} " in made
