@@ -22,6 +22,8 @@ _USUAL_NAMES = {
     "availability": ("participation", "process"),
     "repeats": ("seeds",),
 }
+_NAMES_WITHIN_A_SECTION = {"target": "label", "file": "path", "path": "file"}
+"""These names are keys of other sections, so they count as synonyms only where the right key is allowed."""
 
 
 def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, str]) -> str:
@@ -30,6 +32,8 @@ def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, st
     >>> suggest_synonym("learning_rate", ["rounds"], {"lr": "client.lr"})
     "; did you mean 'client.lr'?"
     """
+    if (meant := _NAMES_WITHIN_A_SECTION.get(name)) and meant in known:
+        return f"; did you mean {meant!r}?"
     synonyms = _USUAL_NAMES.get(name.lower().replace("-", "_"), ())
     keys = [key for key in synonyms if key in known] or [elsewhere[key] for key in synonyms if key in elsewhere]
     return f"; did you mean {keys[0]!r}?" if keys else ""

@@ -42,6 +42,14 @@ def test_float32_range_is_checked_in_nested_and_compared_strategies() -> None:
     )
 
 
+def test_the_usual_names_of_a_tables_keys_get_hints() -> None:
+    lines = collect_errors(data={"dataset": "table", "file": "a.csv", "target": "y"}, target=0.9)
+    errors = dict(line.split(": ", 1) for line in lines)
+    assert "'label'" in errors["data.target"]
+    assert "'path'" in errors["data.file"]
+    assert "label" not in errors["target"]
+
+
 def test_lr_decay_that_overflows_float32_is_rejected() -> None:
     (line,) = collect_errors(client={"lr": 0.1, "lr_decay": 10.0}, rounds=1000)
     assert re.match(r"client\.lr_decay: .*3\.4e\+38", line)
