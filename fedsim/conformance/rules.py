@@ -14,6 +14,7 @@ from fedsim.conformance.simulator import (
 )
 from fedsim.core import Rule
 from fedsim.core.state_serialization import UnsavableError, flatten_state, pack_state, restore_state
+from fedsim.core.wording import count_noun
 
 COHORTS = [[0], [], [1], [0, 1], [], [1], [0, 1], [0]]
 
@@ -92,7 +93,7 @@ def check_fixed_state_keys(rule: Rule) -> Verdict:
                 "let `start` return every array that `step` returns, for example as zeros"
             )
             return Verdict("fixed keys", holds=False, observed=observed)
-    return Verdict("fixed keys", holds=True, observed=f"{len(first)} arrays")
+    return Verdict("fixed keys", holds=True, observed=count_noun(len(first), "array"))
 
 
 @set_check_name("resumes")

@@ -432,7 +432,7 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
         tried = {trial.run.entry for trial in progress.trials if trial.outcome.curves is None}
         recorded = {trial.run.entry for trial in progress.trials} - tried
         for line in summarize_tuning(part.tuning, part.names, without=recorded):
-            runner.report(f"{part.setting.name}: {line}" if part.setting.name else line)
+            runner.report(f"{part.setting.label}: {line}" if part.setting.label else line)
 
 
 def _plan_setting(

@@ -29,6 +29,7 @@ def follow(tmp_path, monkeypatch, capfd):
         """A keyword gives a command further options, or None to omit it. Only the title of its output is checked."""
         for name, text in NAMED_FILE.findall(page.read_text()):
             Path(name).write_text(text)
+        messages = ""
         for script, shown in re.findall(r"(?s)```sh\n(.*?)```(?:(?:(?!```).)*```text\n(.*?)```)?", page.read_text()):
             for _, command, *arguments in map(shlex.split, script.splitlines()):
                 options = shortened.get(command, "")
@@ -36,14 +37,18 @@ def follow(tmp_path, monkeypatch, capfd):
                     assert main([command, *arguments, *shlex.split(options)]) == 0, arguments
             is_whole = command not in shortened
             expected = shown if is_whole else shown.partition("\n")[0]
-            assert [*find_wrong_lines(expected, capfd.readouterr().out, compares_numbers=is_whole)] == []
+            printed = capfd.readouterr()
+            assert [*find_wrong_lines(expected, printed.out, compares_numbers=is_whole)] == []
+            messages += printed.err
+        return messages
 
     return follow_page
 
 
 def test_a_short_comparison_gives_the_files_of_the_paper(follow, quick_studies):
     setting = "--set 'across={data.partition.alpha: [1]}' --set rounds=5 --set evaluate.every=1"
-    follow(PAPER, compare=f"--parallel 1 --seeds 2 --set tune.budget=1 {setting}")
+    messages = follow(PAPER, compare=f"--parallel 1 --seeds 2 --set tune.budget=1 {setting}")
+    assert "data.partition.alpha=1: " in messages
     assert all(name in Path("main.tex").read_text() for name in ("FedAvg", "FedVARP", "SCAFFOLD"))
     assert Path("curves.caption.txt").read_text()
 
