@@ -292,7 +292,8 @@ def _format_sections(key: str, top: Node, definitions: Node, documented: dict[st
 def _format_choices(path: str, choices: Sequence[Node], definitions: Node) -> Iterator[str]:
     """Yield the paragraphs for all choices of one scenario key, such as all datasets.
 
-    An option that several choices define in the same way is documented once, in a table of common keys.
+    An option that several choices define in the same way is documented once, in a table of common keys. If
+    further choices share another definition of it, they refer to the first of them.
     """
     rows = [_format_rows(choice, definitions) for choice in choices]
     common: dict[str, str] = {}
@@ -303,17 +304,26 @@ def _format_choices(path: str, choices: Sequence[Node], definitions: Node) -> It
         yield f"## Common keys of `{path}`\n"
         yield "These keys mean the same in several of the choices below. Each choice lists the ones that it accepts.\n"
         yield _format_table(list(common.values()))
+    first_titles: dict[str, str] = {}
     for choice, choice_rows in zip(choices, rows, strict=True):
+        title = _format_title(path, choice)
         if "." in path or _find_tag(choice):
-            yield f"## `{_format_title(path, choice)}`\n"
+            yield f"## `{title}`\n"
         description = choice.get("description", "")
         if path == "strategy":
             description += f" [Definition](reference/algorithms.md#{_find_tag(choice)[1]})."
         yield f"{description}\n"
         if accepted := [f"`{key}`" for key, row in choice_rows.items() if common.get(key) == row]:
             yield f"Common keys: {', '.join(accepted)}.\n"
-        if own_rows := [row for key, row in choice_rows.items() if common.get(key) != row]:
-            yield _format_table(own_rows)
+        keys_by_title: dict[str, list[str]] = {}
+        for key, row in choice_rows.items():
+            if common.get(key) != row:
+                keys_by_title.setdefault(first_titles.setdefault(row, title), []).append(key)
+        own_keys = keys_by_title.pop(title, [])
+        for other, keys in keys_by_title.items():
+            yield f"As in [`{other}`](#{slugify(other, '-')}): `{'`, `'.join(keys)}`.\n"
+        if own_keys:
+            yield _format_table([choice_rows[key] for key in own_keys])
 
 
 def _format_title(path: str, definition: Node) -> str:

@@ -23,7 +23,7 @@ class Tuning:
     of `grid` and `entries`. With null, exactly the values of `grid` are tried."""
     search: Literal["race", "pattern"] | None = field(default=None, metadata=ADDED_LATER)
     """How the budget is spent. `race` confirms its choice against the starting values on further seeds. `pattern` is
-    the search of release 0.6. With null, a new study races, and a stored one continues as it began."""
+    a search without a race. With null, a new study races, and a stored one continues as it began."""
     grid: Grid = field(default_factory=dict)
     """Values by dotted key. With a budget, the search starts from their combinations, and from the scenario's values of
     the rates that are not listed. Without one, no entry gets more trials than this grid has."""
