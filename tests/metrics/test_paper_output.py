@@ -237,6 +237,8 @@ def test_a_log_axis_with_one_power_of_ten_labels_further_ticks(low: int, labels:
     axes.set_ylim(low, 700)
     shown = [text.get_text() for text in axes.get_yticklabels(minor=True) if low <= text.get_position()[1] <= 700]
     assert [*filter(None, shown)] == labels
+    axes.yaxis.set_major_formatter("{x:g} B")
+    assert axes.yaxis.get_minor_formatter()(20) == ("20 B" if labels else "")
 
 
 def test_a_long_title_has_several_lines_in_latex(tmp_path: Path) -> None:

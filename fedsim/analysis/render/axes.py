@@ -133,7 +133,7 @@ def _set_log_scale(axes: Axes, name: str) -> None:
         low, high = axis.get_view_interval()
         # One labeled power of ten does not show the scale.
         powers = sum(low <= tick <= high for tick in axis.get_majorticklocs())
-        return f"{value:g}" if powers < 2 and f"{value:e}"[0] in "25" else ""
+        return str(axis.get_major_formatter()(value)) if powers < 2 and f"{value:e}"[0] in "25" else ""
 
     axis.set_major_formatter(lambda value, _: f"{value:g}")
     axis.set_minor_formatter(format_minor_tick)
