@@ -6,8 +6,10 @@
 Without the files, the texts are random words of like lengths. With `--equal`, they all have one length.
 
 Each system runs in a new process on one core, in float32, with the model's dropout and adapters of rank 8. In a round,
-two clients take AdamW steps, and the test set is scored. The first round is not timed, and a ratio is the median of the
-other rounds' ratios. The loop gets fedsim's very batches, pads each to its longest text, and averages nothing.
+two clients take AdamW steps, and the test set is scored. The systems take turns, one round at a time, because a
+machine's speed drifts. The first round is not timed, and a ratio is the median of the other rounds' ratios.
+
+The loop gets fedsim's very batches, pads each to its longest text, and averages nothing.
 
 `--trl` needs `pip install trl`. The trainer gets the round's texts and groups them by length, so its batches differ.
 Its packing needs FlashAttention, and so a GPU. TRL has no classifier, so MiniLM gets the trainer of transformers.
@@ -18,20 +20,20 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from subprocess import PIPE, STDOUT, Popen
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 
 Job = dict[str, Any]
-Clock = Callable[[], float]
+REPORT = "round-ended"
 CLIENTS = 2
 TEST_BATCHES = 2
 WORDS = "the a server client model update round sends trains slow fast and with while new".split()  # noqa: SIM905
@@ -130,12 +132,10 @@ def prepare_job(case: Case, options: argparse.Namespace, folder: Path) -> Job:
     return {"scenario": scenario, "rounds": rounds, "test": test, "classes": loaded.num_classes}
 
 
-def run_fedsim(case: Case, job: Job, clock: Clock) -> Iterator[float]:
+def run_fedsim(case: Case, job: Job, end_round: Callable[[], None]) -> None:
     import fedsim
 
-    ends: list[float] = []
-    fedsim.run(job["scenario"], out="run", callbacks=lambda *_: ends.append(clock()))
-    yield from np.diff(ends)
+    fedsim.run(job["scenario"], out="run", callbacks=lambda round, _: end_round() if round else None)
 
 
 def load_peft_model(case: Case, job: Job) -> tuple[Any, Any]:
@@ -155,7 +155,7 @@ def load_peft_model(case: Case, job: Job) -> tuple[Any, Any]:
     return get_peft_model(base, LoraConfig(r=8, target_modules=list(case.targets), task_type=task)), pad
 
 
-def run_loop(case: Case, job: Job, clock: Clock) -> Iterator[float]:
+def run_loop(case: Case, job: Job, end_round: Callable[[], None]) -> None:
     import torch
 
     model, pad = load_peft_model(case, job)
@@ -164,9 +164,8 @@ def run_loop(case: Case, job: Job, clock: Clock) -> Iterator[float]:
         return [pad(texts[first : first + case.batch_size]) for first in range(0, len(texts), case.batch_size)]
 
     test = split(job["test"])
-    for texts in job["rounds"]:
-        clients = [split(own) for own in texts]
-        began = clock()
+    rounds = [[split(own) for own in texts] for texts in job["rounds"]]
+    for clients in rounds:
         for batches in clients:
             optimizer = torch.optim.AdamW([weight for weight in model.train().parameters() if weight.requires_grad])
             for batch in batches:
@@ -176,10 +175,10 @@ def run_loop(case: Case, job: Job, clock: Clock) -> Iterator[float]:
         with torch.no_grad():
             for batch in test:
                 float(model.eval()(**batch).loss)
-        yield clock() - began
+        end_round()
 
 
-def run_trl(case: Case, job: Job, clock: Clock) -> Iterator[float]:
+def run_trl(case: Case, job: Job, end_round: Callable[[], None]) -> None:
     import transformers as tf
     import trl
     from datasets import Dataset
@@ -204,43 +203,63 @@ def run_trl(case: Case, job: Job, clock: Clock) -> Iterator[float]:
         config = trl.SFTConfig(**settings, dataset_kwargs={"skip_prepare_dataset": True})
         trainer = trl.SFTTrainer(model, config, pad, test, test, pad.tokenizer)
     for texts in job["rounds"]:
-        began = clock()
         for own in texts:
             trainer.train_dataset = Dataset.from_list(own)
             trainer.train()
         trainer.evaluate()
-        yield clock() - began
+        end_round()
 
 
 SYSTEMS = {"loop": run_loop, "fedsim": run_fedsim, "trl": run_trl}
 
 
 def run_system(system: str, name: str, options: argparse.Namespace) -> None:
+    """Train in this process. After each round, report its seconds and the peak memory, and wait for the next turn."""
     os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
     os.chdir(options.folder)
     clock = time.process_time if options.cpu else time.perf_counter
-    seconds = list(SYSTEMS[system](CASES[name], json.loads(Path("job.json").read_text()), clock))
-    # `ru_maxrss` would count the parent's memory at the fork.
-    peak = int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
-    Path("result.json").write_text(json.dumps([seconds[-options.rounds :], 1024 * peak]))
+    began = clock()
+
+    def end_round() -> None:
+        nonlocal began
+        # `ru_maxrss` would count the parent's memory at the fork.
+        peak = 1024 * int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0])
+        print(f"\n{REPORT} {clock() - began} {peak}", flush=True)
+        sys.stdin.readline()
+        began = clock()
+
+    SYSTEMS[system](CASES[name], json.loads(Path("job.json").read_text()), end_round)
+
+
+def time_rounds(system: str, name: str, folder: str, environment: dict[str, str]) -> Iterator[tuple[float, int]]:
+    """Start a system's process, and let it train one round for each result that is asked for."""
+    command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--run", system, name, "--folder", folder]
+    output = ""
+    with Popen(command, stdin=PIPE, stdout=PIPE, stderr=STDOUT, text=True, env=environment) as child:
+        assert child.stdout is not None
+        for line in child.stdout:
+            output += line
+            if line.startswith(REPORT):
+                seconds, peak = line.split()[-2:]
+                yield float(seconds), int(peak)
+                print(file=child.stdin, flush=True)
+    if child.returncode:
+        sys.exit(f"{system} failed:\n{output[-3000:]}")
 
 
 def measure(name: str, options: argparse.Namespace, environment: dict[str, str]) -> list[str]:
     """Return a case's row of the table."""
-    cells = [CASES[name].path.partition("/")[2]]
-    plain = None
+    systems = list(SYSTEMS) if options.trl else ["loop", "fedsim"]
+    rounds = []
     with TemporaryDirectory() as folder:
         Path(folder, "job.json").write_text(json.dumps(prepare_job(CASES[name], options, Path(folder))))
-        for system in SYSTEMS if options.trl else ("loop", "fedsim"):
-            command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--run", system, name, "--folder", folder]
-            child = subprocess.run(command, capture_output=True, text=True, env=environment)
-            if child.returncode:
-                sys.exit(f"{system} failed:\n{child.stderr[-3000:]}")
-            seconds, peak = json.loads(Path(folder, "result.json").read_text())
-            speed = f"{median(seconds):.1f} s" if plain is None else f"{median(np.divide(plain, seconds)):.2f} times"
-            cells.append(f"{speed}, {peak / 1e9:.2f} GB")
-            plain = plain or seconds
-    return cells
+        for results in zip(*(time_rounds(system, name, folder, environment) for system in systems), strict=True):
+            rounds.append(results)
+            print(name, f"round {len(rounds)}:", *(f"{seconds:.1f} s" for seconds, _ in results), file=sys.stderr)
+    (plain, *others), peaks = np.transpose(rounds[1:])
+    speeds = [f"{median(plain):.1f} s", *(f"{median(plain / seconds):.2f} times" for seconds in others)]
+    cells = [f"{speed}, {peak[-1] / 1e9:.2f} GB" for speed, peak in zip(speeds, peaks, strict=True)]
+    return [CASES[name].path.partition("/")[2], *cells]
 
 
 def main() -> None:
