@@ -210,7 +210,9 @@ class KernelFactory:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
             options["uses_backward"] = choice.uses_backward
             if choice.text is not None and choice.text.obstacle is None:
-                options["text"] = TextParts(module, find_input_fields(data), self.loss, choice.text)
+                options["text"] = TextParts(
+                    module, find_input_fields(data), self.loss, choice.text, is_checkpointed=work.gradient_checkpointing
+                )
             whole = kind(module, self.loss, *common, **options, hook_runner=runner)
             if self.features is None:
                 return whole

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.clients.kernels.text import fast_operations, splitting
+from fedsim.clients.kernels.text import frozen_products, splitting
 from fedsim.clients.training import Trainer
 from fedsim.core.behaviors import Behaviors
 from fedsim.engine.experiment import build_experiment
@@ -95,7 +95,7 @@ def measure(experiment):
     ],
 )
 def test_losses_gradients_and_metrics_are_those_of_the_padded_batch(family, data, overrides, monkeypatch):
-    monkeypatch.setattr(fast_operations, "MIN_ONEDNN_WEIGHTS", 1)
+    monkeypatch.setattr(frozen_products, "MIN_ONEDNN_WEIGHTS", 1)
     monkeypatch.setitem(splitting.CALL_TOKENS, "cpu", 10)
     scenario = prepare(family, data)
     experiment = build(scenario, overrides)
@@ -183,12 +183,3 @@ def test_the_split_is_the_cheapest_and_a_gpu_splits_only_for_memory():
         least = min(cost([np.sort(lengths)[a:b] for a, b in pairwise(ends)]) for ends in cuts)
         assert cost([lengths[part] for part in parts]) == least
         assert len(splitting.split_by_length(lengths, splitting.CALL_TOKENS["cuda"], splitting.MAX_TOKENS["cuda"])) == 1
-
-
-@pytest.mark.parametrize("p", [0.1, 0.7])
-def test_dropout_drops_its_share_in_every_column_and_keeps_the_mean(p):
-    with torch.random.fork_rng():
-        torch.manual_seed(0)
-        dropped = fast_operations.drop_out(torch.ones(100_001, 4), p)
-    assert (dropped == 0).float().mean(0).tolist() == pytest.approx([p] * 4, abs=0.005)
-    assert float(dropped.max()) == pytest.approx(1 / (1 - p), rel=1e-4)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,12 +14,15 @@ from torch import Tensor, nn
 
 from fedsim.clients.kernels.gradient_accumulation import Gradients, add_up_gradients, compute_model_output
 from fedsim.clients.kernels.text.fast_operations import use_fast_operations
+from fedsim.clients.kernels.text.frozen_products import FrozenProducts
 from fedsim.clients.kernels.text.splitting import CALL_TOKENS, MAX_TOKENS, split_by_length
+from fedsim.clients.kernels.text.token_loss import compute_mean_token_loss
 from fedsim.core.contracts import Ids
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX, InputFields
 from fedsim.core.text_plan import TextPlan
 from fedsim.models.modules.input_output_hooks import find_forward_keyword_names, unpack_dict_inputs
 from fedsim.models.modules.torch_private import compute_gradients
+from fedsim.system.heap_growth import HeapTrimmer
 from fedsim.task import Loss
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 
@@ -42,13 +45,23 @@ class TextParts:
     """A module of transformers that runs as its plan allows. A part has at most the tokens of `max_texts` full rows."""
 
     def __init__(
-        self, module: nn.Module, fields: InputFields | None, loss: Loss, plan: TextPlan, max_texts: int | None = None
+        self,
+        module: nn.Module,
+        fields: InputFields | None,
+        loss: Loss,
+        plan: TextPlan,
+        max_texts: int | None = None,
+        *,
+        is_checkpointed: bool = False,
     ) -> None:
         self._module: Any = module
         self._fields = fields
         self._keywords = None if fields is None else find_forward_keyword_names(module, fields)
         self._loss = loss
         self._max_texts = max_texts
+        self._products = FrozenProducts(module)
+        self._is_checkpointed = is_checkpointed
+        self._trimmer = HeapTrimmer()
         self.plan = plan
         self.predicts_tokens = isinstance(loss, TokenCrossEntropy)
 
@@ -60,22 +73,30 @@ class TextParts:
         shares = counts / counts.sum().clamp(min=torch.finfo(counts.dtype).tiny)
         if share is not None:
             shares = shares * share
+        fast = use_fast_operations(x.device, self._products)
 
         def differentiate(part: Part) -> tuple[Tensor, Gradients]:
-            targets = y[part.rows] if part.targets is None else part.targets
-            loss = self._loss.compute_batch_mean(compute_model_output(self.run, part, precision), targets)
+            with fast:
+                loss = self._compute_loss(part, y, precision)
             loss = loss * shares[part.rows].sum()
-            return loss.detach().float(), compute_gradients(loss, weights)
+            # With checkpointed activations, the backward pass repeats the forward pass.
+            with fast if self._is_checkpointed else nullcontext():
+                return loss.detach().float(), compute_gradients(loss, weights)
 
-        parts = list(self.split(x, y))
-        # With checkpointed activations, the backward pass repeats these operations.
-        with use_fast_operations(x.device):
-            return add_up_gradients(map(differentiate, parts), x.device)
+        total = add_up_gradients(map(differentiate, self.split(x, y)), x.device)
+        self._trimmer.end_step()
+        return total
+
+    def _compute_loss(self, part: Part, y: Tensor, precision: str) -> Tensor:
+        output = compute_model_output(self.run, part, precision)
+        if part.targets is None:
+            return self._loss.compute_batch_mean(output, y[part.rows])
+        return compute_mean_token_loss(output.flatten(0, 1), part.targets.flatten())
 
     def classify(self, x: Tensor) -> Tensor:
         """Return a classifier's outputs, in the order of the batch."""
         parts = list(self.split(x))
-        with use_fast_operations(x.device):
+        with use_fast_operations(x.device, self._products):
             outputs = torch.cat([self.run(part) for part in parts])
         return outputs[torch.cat([part.rows for part in parts]).argsort()]
 
@@ -83,7 +104,7 @@ class TextParts:
         """Yield a language model's logits (1, tokens, vocabulary) and their targets (1, tokens), part by part."""
         for part in self.split(x, y):
             assert part.targets is not None
-            with use_fast_operations(x.device):
+            with use_fast_operations(x.device, self._products):
                 logits = self.run(part)
             yield logits, part.targets
 

@@ -6,9 +6,9 @@ import numpy as np
 
 from fedsim.core.contracts import Ids
 
-CALL_TOKENS = {"cpu": 40, "cuda": 1 << 30}
+CALL_TOKENS = {"cpu": 64, "cuda": 1 << 30}
 """What one more call of the model costs, in tokens. A GPU prefers large calls, and splits only to bound the memory."""
-MAX_TOKENS = {"cpu": 512, "cuda": 8192}
+MAX_TOKENS = {"cpu": 384, "cuda": 8192}
 """The most padded tokens in a part, unless it is a single text."""
 
 

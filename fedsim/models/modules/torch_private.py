@@ -135,8 +135,14 @@ def compute_gradients(loss: Tensor, weights: Sequence[Tensor]) -> Sequence[Tenso
 def apply_onednn_linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Return `linear(x, weight, bias)` for float32 on a CPU, without autograd."""
     # The public way to oneDNN, `to_mkldnn`, copies the inputs and outputs, which takes a quarter longer.
-    output: Tensor = torch.ops.mkldnn._linear_pointwise(x.contiguous(), weight, bias, "none", [], "")
+    output: Tensor = torch.ops.mkldnn._linear_pointwise.default(x.contiguous(), weight, bias, "none", [], "")
     return output
+
+
+def pack_onednn_weight(weight: Tensor) -> Tensor:
+    """Return a copy of a matrix in the layout that `apply_onednn_linear` reads fastest, for some hundred rows."""
+    packed: Tensor = torch.ops.mkldnn._reorder_linear_weight(weight, 256)
+    return packed
 
 
 def is_inside_forward_ad() -> bool:
