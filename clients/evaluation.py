@@ -493,6 +493,7 @@ class Evaluator:
             # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
             model_seed = self._seed if work.rules.sizes_by_memory else seed
             cached = replace(work, caches_features=True, kernel="native" if self._kernel == "native" else "torch")
+            cached = replace(cached, text_plan=self._text_plan)
             trainer = Trainer(self._config, cached, self.data, model_seed, str(self._device), self._loss)
             self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]

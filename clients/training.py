@@ -392,6 +392,7 @@ class Trainer:
     def _create_plain_trainer(self, work: LocalTrainingConfig) -> Trainer:
         tuned = self.kernel_choice.kernel in TUNED_KERNELS
         work = replace(work, rules=replace(self.work.rules, tuned_convolutions=tuned))
+        work = replace(work, text_plan=self.kernel_choice.text)
         work = replace(work, kernel="torch" if self.kernel_choice.native is None else "native")
         if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
             work = replace(work, lane_bytes=self.work.lane_bytes)

@@ -148,6 +148,14 @@ def test_whatever_needs_the_whole_batch_keeps_it_and_says_so():
     assert "outputs depend" in build(scenario).trainer.describe()
 
 
+@pytest.mark.parametrize("overrides", [{}, {"client.lane": 1}, {"client.sam_rho": 0.1}])
+def test_full_gradients_and_fine_tuning_take_the_path_of_the_run(overrides):
+    experiment = build(prepare("gpt2"), overrides)
+    fine_tuning = experiment.evaluator.get_fine_tuning_trainer(experiment.scenario.client)
+    for trainer in experiment.trainer._full_batch_trainer, fine_tuning:
+        assert trainer.kernel_choice.text is experiment.trainer.kernel_choice.text
+
+
 def test_a_run_of_release_0_9_keeps_the_padded_batches_and_their_dropout():
     experiment = build(prepare("gpt2", dropout=True), LORA)
     work = experiment.trainer.work
