@@ -13,12 +13,14 @@ class TextPlan:
     ----------
     trimmed_sides, kept_sides : the sides, `left` or `right`, on which the data's padding may go, and must stay.
     selects_logits : whether the output layer may run only on the tokens that have a target.
+    packs_tokens : whether, on a CPU, the model's blocks may run on the real tokens alone.
     obstacle : why whole batches must run with their padding, or None.
     """
 
     trimmed_sides: tuple[str, ...] = ()
     kept_sides: tuple[str, ...] = ()
     selects_logits: bool = False
+    packs_tokens: bool = False
     obstacle: str | None = None
 
     def describe(self) -> str:

@@ -74,7 +74,8 @@ def measure(experiment):
     params = trainer.create_initial_model()
     params[: trainer.layout.size] += np.random.default_rng(0).normal(0, 0.05, trainer.layout.size)
     tokens = []
-    trainer.module.get_input_embeddings().register_forward_pre_hook(lambda _, ids: tokens.append(ids[0].numel()))
+    norm = [layer for layer in trainer.module.modules() if "Norm" in type(layer).__name__][1]  # It is in a block.
+    norm.register_forward_pre_hook(lambda _, inputs: tokens.append(inputs[0].shape[:-1].numel()))
     (lane,) = trainer.train_lanes(params, np.arange(2), 1)
     return lane.losses, lane.deltas.copy(), experiment.evaluator.evaluate(params), sum(tokens)
 
@@ -83,7 +84,8 @@ def measure(experiment):
     ("family", "data", "overrides"),
     [
         ("bert", "labels", LORA),
-        ("bert", "labels", {}),
+        ("bert", "labels", {"client.gradient_checkpointing": True}),
+        ("llama", "labels", LORA),
         ("xlnet", "labels", {}),
         ("gpt2", "labels", LORA),
         ("gpt2", "answers", {}),
@@ -102,6 +104,7 @@ def test_losses_gradients_and_metrics_are_those_of_the_padded_batch(family, data
     plan = experiment.trainer.kernel_choice.text
     needs_padding = (family, data) == ("gpt2", "left")
     assert (plan.obstacle, plan.selects_logits, bool(plan.kept_sides)) == (None, data != "labels", needs_padding)
+    assert plan.packs_tokens == (data == "labels" and family in ("bert", "gpt2"))
     losses, gradients, metrics, tokens = measure(experiment)
     padded = measure(build(scenario, overrides | {"client.lane": 1}))
     assert losses == pytest.approx(padded[0], rel=1e-5)
@@ -167,9 +170,10 @@ def test_a_run_of_release_0_9_keeps_the_padded_batches_and_their_dropout():
     assert train(rules=Behaviors.of_release("0.9")) == train(lane=1) != train() == train(gradient_checkpointing=True)
 
 
-def test_engines_and_resumes_have_equal_bits(quick_hosts):
+@pytest.mark.parametrize("data", ["answers", pytest.param("labels", marks=pytest.mark.full)])
+def test_engines_and_resumes_have_equal_bits(data, quick_hosts):
     # This width reaches oneDNN.
-    scenario = prepare("gpt2", dropout=True, hidden_size=192) | {"rounds": 2, "checkpoint": {"every": 1}}
+    scenario = prepare("gpt2", data, dropout=True, hidden_size=192) | {"rounds": 2, "checkpoint": {"every": 1}}
     scenario["model"]["lora"] = {"rank": 2}
     scenario["engine"]["nodes"] = 2
     serial = fedsim.run(scenario, out="serial")

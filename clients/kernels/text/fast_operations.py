@@ -15,17 +15,19 @@ from fedsim.clients.kernels.text.dropout import attend, drop_out
 from fedsim.clients.kernels.text.frozen_products import FrozenProducts
 
 
-def use_fast_operations(device: torch.device, products: FrozenProducts) -> AbstractContextManager[Any]:
+def use_fast_operations(
+    device: torch.device, products: FrozenProducts, attention: Callable[..., Tensor] = attend
+) -> AbstractContextManager[Any]:
     """Return a context in which this thread uses the faster functions."""
-    return _FastOperations(products) if device.type == "cpu" else nullcontext()
+    return _FastOperations(products, attention) if device.type == "cpu" else nullcontext()
 
 
 class _FastOperations(TorchFunctionMode):
-    def __init__(self, products: FrozenProducts) -> None:
+    def __init__(self, products: FrozenProducts, attention: Callable[..., Tensor]) -> None:
         super().__init__()
         self._replacements: dict[Any, Callable[..., Tensor]] = {
             functional.dropout: drop_out,
-            functional.scaled_dot_product_attention: attend,
+            functional.scaled_dot_product_attention: attention,
         }
         if torch.backends.cpu.get_cpu_capability() == "AVX512" and torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
             self._replacements |= {functional.linear: products.linear, torch.addmm: products.addmm}

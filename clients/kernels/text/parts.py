@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -13,9 +13,17 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels.gradient_accumulation import Gradients, add_up_gradients, compute_model_output
+from fedsim.clients.kernels.text.dropout import attend
 from fedsim.clients.kernels.text.fast_operations import use_fast_operations
 from fedsim.clients.kernels.text.frozen_products import FrozenProducts
-from fedsim.clients.kernels.text.splitting import CALL_TOKENS, MAX_TOKENS, split_by_length
+from fedsim.clients.kernels.text.packing import Packing
+from fedsim.clients.kernels.text.splitting import (
+    CALL_TOKENS,
+    MAX_PACKED_TOKENS,
+    MAX_TOKENS,
+    join_parts,
+    split_by_length,
+)
 from fedsim.clients.kernels.text.token_loss import compute_mean_token_loss
 from fedsim.core.contracts import Ids
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX, InputFields
@@ -35,6 +43,7 @@ class Part:
     inputs: dict[str, Tensor]
     tokens: Tensor | None = None
     targets: Tensor | None = None
+    packing: Packing | None = None
 
     @property
     def device(self) -> torch.device:
@@ -73,14 +82,13 @@ class TextParts:
         shares = counts / counts.sum().clamp(min=torch.finfo(counts.dtype).tiny)
         if share is not None:
             shares = shares * share
-        fast = use_fast_operations(x.device, self._products)
 
         def differentiate(part: Part) -> tuple[Tensor, Gradients]:
-            with fast:
+            with self._speed_up(part):
                 loss = self._compute_loss(part, y, precision)
             loss = loss * shares[part.rows].sum()
             # With checkpointed activations, the backward pass repeats the forward pass.
-            with fast if self._is_checkpointed else nullcontext():
+            with self._speed_up(part) if self._is_checkpointed else nullcontext():
                 return loss.detach().float(), compute_gradients(loss, weights)
 
         total = add_up_gradients(map(differentiate, self.split(x, y)), x.device)
@@ -96,17 +104,28 @@ class TextParts:
     def classify(self, x: Tensor) -> Tensor:
         """Return a classifier's outputs, in the order of the batch."""
         parts = list(self.split(x))
-        with use_fast_operations(x.device, self._products):
-            outputs = torch.cat([self.run(part) for part in parts])
+        outputs = torch.cat([self.run_fast(part) for part in parts])
         return outputs[torch.cat([part.rows for part in parts]).argsort()]
 
     def predict_tokens(self, x: Tensor, y: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield a language model's logits (1, tokens, vocabulary) and their targets (1, tokens), part by part."""
         for part in self.split(x, y):
             assert part.targets is not None
-            with use_fast_operations(x.device, self._products):
-                logits = self.run(part)
-            yield logits, part.targets
+            yield self.run_fast(part), part.targets
+
+    def run_fast(self, part: Part) -> Tensor:
+        """Do `run` with the faster operations, and with the part's packing."""
+        with self._speed_up(part):
+            return self.run(part)
+
+    @contextmanager
+    def _speed_up(self, part: Part) -> Iterator[None]:
+        packing = part.packing
+        with (
+            nullcontext() if packing is None else packing.apply(self._module),
+            use_fast_operations(part.device, self._products, attend if packing is None else packing.attend),
+        ):
+            yield
 
     def run(self, part: Part) -> Tensor:
         """Return the model's outputs for a part, and for a language model only those at its `tokens`."""
@@ -135,14 +154,18 @@ class TextParts:
             # An output at a padding token may depend on all other padding.
             is_real[(has_target & ~is_real).any(axis=1)] = True
         starts, ends = self._find_spans(is_real)
-        limit = max_tokens or self._limit_tokens(x)
-        for positions in split_by_length((ends - starts)[used], CALL_TOKENS[x.device.type], limit):
-            texts = used[positions]
+        lengths = (ends - starts)[used]
+        packs = self.plan.packs_tokens and x.device.type == "cpu" and bool(is_real[:, 0].all())
+        limit = max_tokens or self._limit_tokens(x, MAX_PACKED_TOKENS if packs else MAX_TOKENS[x.device.type])
+        parts = split_by_length(lengths, CALL_TOKENS[x.device.type], limit)
+        for groups in join_parts(parts, lengths, limit if packs else 0):
+            texts = used[np.concatenate(groups)]
             rows = torch.from_numpy(texts).to(x.device)
             columns = slice(int(starts[texts].min()), int(ends[texts].max()))
             cut = {name: _cut(inputs[name], rows, columns, shape[1]) for name in self._keywords or inputs}
             if y is None or not self.predicts_tokens:
-                yield Part(rows, cut)
+                is_packed = packs and ends[texts].min() < columns.stop
+                yield Part(rows, cut, packing=Packing([lengths[group] for group in groups]) if is_packed else None)
                 continue
             tokens = torch.from_numpy(np.flatnonzero(has_target[texts, columns])).to(x.device)
             yield Part(rows, cut, tokens, _select_tokens(tokens, y[rows, columns]))
@@ -157,8 +180,7 @@ class TextParts:
             ends -= is_real[:, ::-1].argmax(axis=1)
         return starts, ends
 
-    def _limit_tokens(self, x: Tensor) -> int:
-        limit = MAX_TOKENS[x.device.type]
+    def _limit_tokens(self, x: Tensor, limit: int) -> int:
         if self._max_texts is None:
             return limit
         ids = x if self._fields is None else x[:, self._fields.columns["input_ids"]]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import combinations
 from typing import Any
 
@@ -80,8 +81,23 @@ def _try_plans(module: nn.Module, data: ClientData, loss: Loss, device: torch.de
             # The short texts come first, because they fail soonest.
             parts = reversed(list(text.split(x, y, max_tokens=1)))
             if all(_agree(text.run(part)[0], expected[int(part.rows)]) for part in parts):
-                return plan
+                return replace(plan, packs_tokens=_can_pack(module, text, x, expected))
     return TextPlan(obstacle="the model's outputs depend on them")
+
+
+def _can_pack(module: Any, text: TextParts, x: Tensor, expected: list[Tensor]) -> bool:
+    """Return whether a classifier's blocks can run without any padding. Longer texts would gain little from that."""
+    if text.predicts_tokens or text.plan != TextPlan(trimmed_sides=("right",)):
+        return False
+    # Training may then skip the blocks that pack and unpack, or drop single tokens in place of whole texts.
+    if any(rate for name, rate in module.config.to_dict().items() if "layerdrop" in name or "drop_path" in name):
+        return False
+    text.plan = replace(text.plan, packs_tokens=True)
+    with suppress(Exception):
+        (part,) = text.split(x, max_tokens=x.numel())
+        pairs = zip(text.run_fast(part), part.rows, strict=True)
+        return part.packing is not None and all(_agree(output, expected[row]) for output, row in pairs)
+    return False
 
 
 def _list_plans(sides: tuple[str, ...], predicts_tokens: bool) -> Iterator[TextPlan]:

@@ -10,6 +10,9 @@ CALL_TOKENS = {"cpu": 64, "cuda": 1 << 30}
 """What one more call of the model costs, in tokens. A GPU prefers large calls, and splits only to bound the memory."""
 MAX_TOKENS = {"cpu": 384, "cuda": 8192}
 """The most padded tokens in a part, unless it is a single text."""
+MAX_PACKED_TOKENS = 768
+"""The most real tokens of the parts that share one call, if a model can skip all padding in its blocks."""
+_MAX_PADDING = 4
 
 
 def split_by_length(lengths: Ids, call_tokens: int, max_tokens: int) -> list[Ids]:
@@ -37,3 +40,20 @@ def split_by_length(lengths: Ids, call_tokens: int, max_tokens: int) -> list[Ids
         parts.append(order[first : ends[first]])
         first = int(ends[first])
     return parts
+
+
+def join_parts(parts: list[Ids], lengths: Ids, max_tokens: int) -> list[list[Ids]]:
+    """Join neighboring parts while their real tokens fit, and the embeddings need not pad them too much.
+
+    >>> parts = [np.array([0]), np.array([1]), np.array([2, 3])]
+    >>> [len(joined) for joined in join_parts(parts, np.array([90, 50, 10, 10]), 100)]
+    [1, 2]
+    """
+    calls = [parts[:1]]
+    for part in parts[1:]:
+        joined = lengths[np.concatenate([*calls[-1], part])]
+        if joined.sum() <= max_tokens and len(joined) * joined.max() <= _MAX_PADDING * max_tokens:
+            calls[-1].append(part)
+        else:
+            calls.append([part])
+    return calls
