@@ -5,10 +5,34 @@
 #   fedsim data get phones
 #   fedsim reproduce real-fleet-remedies
 
-extends: real-fleet.yaml
 name: real-fleet-remedies
+seed: 11
+rounds: 1000
 
-# The chosen rates are 0.05 for the clients and 1 for the server, which real-fleet also starts from.
+data:
+  dataset: cifar10
+  order: content
+  clients: 100
+  partition: {kind: label_shares, alpha: 0.1}
+  test_per_client: 0.1
+  normalise: {mean: [0.4914, 0.4822, 0.4465], std: [0.2023, 0.1994, 0.2010]}
+
+model: {name: lenet, padded: false, init: torch}
+
+client: {local_steps: 5, batch_size: 16, lr: 0.05, clip_norm: 10, schedule: {kind: cosine, rounds: 1000}}
+
+participation:
+  kind: trace
+  dataset: phones
+  assign: random
+  between: [86400, 432000]
+  offset_s: random
+  round_s: 300
+  select: {how: uniform, size: 10}
+
+server: {average_rounds: 100}
+
+# The chosen server rate is the default of 1.
 compare:
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
   - {name: Weights only, strategy: {name: fedstale_recent, beta: 0}}
@@ -17,10 +41,13 @@ compare:
   - {name: FedStale, strategy: {name: fedstale, beta: 0.5, probabilities: estimated, cutoff: 50}, memory: {of: gradient}}
   - {name: FedAU, strategy: {name: fedau}}
 
-tune: null
+evaluate: {every: 20, clients: all}
+
+engine: {kind: auto, nodes: 1}
 
 card:
   title: The two parts of FedStale-recent on CIFAR-10, with the availability of real phones
+  source: {paper: "fedsim's own benchmark, with the phones of the repository dhruvsgarg/flame, which credits MobiPerf"}
   ours:
     - >-
       All methods: they have the task, the phones and the seeds of real-fleet, and the rates that it chose for
@@ -28,6 +55,9 @@ card:
     - "Weights only: `beta: 0` stores nothing, and is FedAU divided by the sum of its weights"
     - "Recent updates only: `beta: 1, cutoff: 1` is FedVARP among the clients of the last ten rounds"
     - "FedStale: it has the `beta` and the `cutoff` of FedStale-recent"
+  seeds: 10
+  intervals: simultaneous
+  last: 5
   columns: [test_accuracy, latest_test_accuracy, client_accuracy_p1, bytes_sent]
   claims:
     - {says: Recent updates add to the weights, of: FedStale-recent, above: Weights only}
@@ -35,4 +65,4 @@ card:
     - {says: Dividing by the sum of the weights helps FedAU, of: Weights only, above: FedAU}
     - {says: Both changes together help FedStale, of: FedStale-recent, above: FedStale}
   hours: {full: 0.9, quick: 0.02}
-  quick: {tune: null}
+  quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1}
