@@ -3,7 +3,8 @@
     python -m benchmarks.fine_tuning [minilm distilgpt2 smollm2] [--banking77 train.csv] [--alpaca code_alpaca_2k.json]
                                      [--equal] [--trl] [--rounds 3] [--save]
 
-Without the files, the texts are random words of like lengths. With `--equal`, they all have one length.
+Without the files, the texts are random words of like lengths. With `--equal`, they all have one length, and
+fedsim also runs with whole padded batches.
 
 Each system runs in a new process on one core, in float32, with the model's dropout and adapters of rank 8. In a round,
 two clients take AdamW steps, and the test set is scored. The systems take turns, one round at a time, because a
@@ -24,6 +25,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from statistics import median
 from subprocess import PIPE, STDOUT, Popen
@@ -132,10 +134,13 @@ def prepare_job(case: Case, options: argparse.Namespace, folder: Path) -> Job:
     return {"scenario": scenario, "rounds": rounds, "test": test, "classes": loaded.num_classes}
 
 
-def run_fedsim(case: Case, job: Job, end_round: Callable[[], None]) -> None:
+def run_fedsim(case: Case, job: Job, end_round: Callable[[], None], **settings: Any) -> None:
     import fedsim
 
-    fedsim.run(job["scenario"], out="run", callbacks=lambda round, _: end_round() if round else None)
+    with TemporaryDirectory() as out:
+        fedsim.run(
+            job["scenario"], out=f"{out}/run", callbacks=lambda round, _: end_round() if round else None, **settings
+        )
 
 
 def load_peft_model(case: Case, job: Job) -> tuple[Any, Any]:
@@ -210,7 +215,13 @@ def run_trl(case: Case, job: Job, end_round: Callable[[], None]) -> None:
         end_round()
 
 
-SYSTEMS = {"loop": run_loop, "fedsim": run_fedsim, "trl": run_trl}
+PADDED = "fedsim with `client.lane: 1`"
+SYSTEMS: dict[str, Callable[..., None]] = {
+    "Plain loop": run_loop,
+    "fedsim": run_fedsim,
+    PADDED: partial(run_fedsim, client__lane=1),
+    "TRL": run_trl,
+}
 
 
 def run_system(system: str, name: str, options: argparse.Namespace) -> None:
@@ -247,9 +258,8 @@ def time_rounds(system: str, name: str, folder: str, environment: dict[str, str]
         sys.exit(f"{system} failed:\n{output[-3000:]}")
 
 
-def measure(name: str, options: argparse.Namespace, environment: dict[str, str]) -> list[str]:
+def measure(name: str, systems: list[str], options: argparse.Namespace, environment: dict[str, str]) -> list[str]:
     """Return a case's row of the table."""
-    systems = list(SYSTEMS) if options.trl else ["loop", "fedsim"]
     rounds = []
     with TemporaryDirectory() as folder:
         Path(folder, "job.json").write_text(json.dumps(prepare_job(CASES[name], options, Path(folder))))
@@ -284,8 +294,9 @@ def main() -> None:
     environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
     from benchmarks.report import publish, table
 
-    rows = [measure(name, options, environment) for name in options.cases]
-    header = ["Model", "Plain loop: round, peak memory", "fedsim: speed, peak memory", "TRL"][: len(rows[0])]
+    systems = [system for system in SYSTEMS if {PADDED: options.equal, "TRL": options.trl}.get(system, True)]
+    rows = [measure(name, systems, options, environment) for name in options.cases]
+    header = ["Speed, peak memory", *systems]
     publish("Texts of equal length" if options.equal else "Fine-tuning", table(header, rows), options.save)
 
 

@@ -39,6 +39,7 @@ from rare_clients import (
     tabulate_fleet,
     tabulate_gossip,
     tabulate_headline,
+    tabulate_recent,
 )
 
 from fedsim.analysis.cards.files import JSON_FILE
@@ -155,6 +156,7 @@ def build_pages() -> dict[str, str]:
         **{block: format_predictions(block) for block in PREDICTIONS},
         "unpublished": _format_unpublished(recorded),
         "fleet": join_cells(*tabulate_fleet(recorded)),
+        "recent": join_cells(*tabulate_recent(recorded)),
         "averaged": join_cells(*tabulate_averaged(recorded)),
         "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
         "gossip": join_cells(*tabulate_gossip(recorded)),

@@ -17,6 +17,8 @@ TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
 FLEET = "real-fleet"
 AVERAGED = ("rare-clients-average", "rare-clients-average-daily")
+RECENT = "FedStale-recent"
+PILOT_SEEDS = (11, 12, 19)
 METRICS = {"test_accuracy": "all data", "client_accuracy_p1": "rarest tenth"}
 GOSSIP_METRICS = {
     "FedAvg": ["test_accuracy"],
@@ -120,6 +122,28 @@ def tabulate_fleet(results: Mapping[str, Result]) -> tuple[list[str], list[list[
     """Return a header, and a row for each method on the real phones."""
     header = ["real phones", "average model", "difference to FedAvg", "latest model", "rarest tenth"]
     return header, [[entry["label"], *_format_averaged(entry)] for entry in results[FLEET]["comparison"]["strategies"]]
+
+
+def tabulate_recent(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and FedStale-recent's gain over FedAvg wherever it ran, with and without the pilot's seeds."""
+    comparisons = {"real phones": results[FLEET]["comparison"]}
+    for name, task in TASKS.items():
+        comparisons |= {f"{task}, {setting}": found for setting, found in results[name]["settings"].items()}
+    rows = [
+        [title, _format_gain(comparison, without=()), _format_gain(comparison, without=PILOT_SEEDS)]
+        for title, comparison in comparisons.items()
+        if any(entry["label"] == RECENT for entry in comparison["strategies"])
+    ]
+    return ["gain over FedAvg", "all ten seeds", "the seven that the pilot did not see"], rows
+
+
+def _format_gain(comparison: Result, without: tuple[int, ...]) -> str:
+    scores = {}
+    for entry in comparison["strategies"]:
+        values = zip(comparison["seeds"], _read_percent(entry, "test_accuracy").values(), strict=True)
+        scores[entry["label"]] = {seed: value for seed, value in values if seed not in without}
+    gain = Paired(scores, "FedAvg", level=comparison["difference_level"]).differences[RECENT]
+    return f"{gain.mean:+.1f} [{gain.low:+.1f}, {gain.high:+.1f}]"
 
 
 def tabulate_averaged(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:

@@ -348,8 +348,17 @@ def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
         assert getattr(fleet, key) == getattr(benchmark, key)
     plan = plan_card(fleet)
     (part,) = plan.parts
-    assert (len(plan.seeds), part.grid.num_trials, len(part.grid.searches)) == (10, 24, 5)
-    assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None]
+    assert (len(plan.seeds), part.grid.num_trials, len(part.grid.searches)) == (10, 24, 6)
+    assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None, 100]
+
+
+@pytest.mark.usefixtures("stand_ins")
+def test_the_remedies_have_the_task_and_the_rates_that_real_fleet_chose():
+    tuned = read_records(list_builtin_cards()["real-fleet"].parent / "results/real-fleet.jsonl").values()
+    runs = plan_card(load_paper_reproduction_card("real-fleet-remedies")).list_runs()
+    chosen = {record.protocol for record in tuned if record.entry == "FedStale-recent" and record.trial is None}
+    assert {hash_with_real_files(run) for run in runs if run.entry == "FedStale-recent"} == chosen
+    assert len({(run.scenario.client.lr, run.scenario.strategy.server_lr) for run in runs}) == 1
 
 
 @pytest.mark.usefixtures("stand_ins")

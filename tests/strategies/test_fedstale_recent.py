@@ -97,6 +97,20 @@ def test_a_run_equals_a_plain_loop(seed, options, tmp_path):
         assert np.concatenate([array.ravel() for array in params.values()]) == pytest.approx(expected, abs=2e-6)
 
 
+def test_dp_sgd_spends_the_epsilon_that_it_spends_with_fedavg(tmp_path):
+    scenario = {
+        "name": "private",
+        "rounds": 4,
+        "data": {"dataset": "synthetic", "clients": 4, "examples": 20},
+        "model": {"name": "mlp", "hidden": [2]},
+        "client": {"local_steps": 1, "batch_size": 5, "lr": 0.1},
+        "participation": {"kind": "uniform", "size": 2},
+        "privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 2.0, "delta": 1e-5},
+    }
+    recent, plain = (fedsim.run(scenario, strategy=name, out=tmp_path / name) for name in ("fedstale_recent", "fedavg"))
+    assert recent.final["dp_epsilon"] == plain.final["dp_epsilon"] > 0
+
+
 def test_without_both_remedies_it_is_fedavg():
     generator = np.random.default_rng(0)
     deltas = generator.normal(size=(21, 5, 3))

@@ -19,7 +19,7 @@ from fedsim.clients.kernels.text.frozen_products import FrozenProducts
 from fedsim.clients.kernels.text.packing import Packing
 from fedsim.clients.kernels.text.splitting import (
     CALL_TOKENS,
-    MAX_PACKED_TOKENS,
+    MAX_CLASSIFIED_TOKENS,
     MAX_TOKENS,
     join_parts,
     split_by_length,
@@ -156,7 +156,7 @@ class TextParts:
         starts, ends = self._find_spans(is_real)
         lengths = (ends - starts)[used]
         packs = self.plan.packs_tokens and x.device.type == "cpu" and bool(is_real[:, 0].all())
-        limit = max_tokens or self._limit_tokens(x, MAX_PACKED_TOKENS if packs else MAX_TOKENS[x.device.type])
+        limit = max_tokens or self._limit_tokens(x)
         parts = split_by_length(lengths, CALL_TOKENS[x.device.type], limit)
         for groups in join_parts(parts, lengths, limit if packs else 0):
             texts = used[np.concatenate(groups)]
@@ -180,7 +180,8 @@ class TextParts:
             ends -= is_real[:, ::-1].argmax(axis=1)
         return starts, ends
 
-    def _limit_tokens(self, x: Tensor, limit: int) -> int:
+    def _limit_tokens(self, x: Tensor) -> int:
+        limit = (MAX_TOKENS if self.predicts_tokens else MAX_CLASSIFIED_TOKENS)[x.device.type]
         if self._max_texts is None:
             return limit
         ids = x if self._fields is None else x[:, self._fields.columns["input_ids"]]

@@ -9,9 +9,9 @@ from fedsim.core.contracts import Ids
 CALL_TOKENS = {"cpu": 64, "cuda": 1 << 30}
 """What one more call of the model costs, in tokens. A GPU prefers large calls, and splits only to bound the memory."""
 MAX_TOKENS = {"cpu": 384, "cuda": 8192}
-"""The most padded tokens in a part, unless it is a single text."""
-MAX_PACKED_TOKENS = 768
-"""The most real tokens of the parts that share one call, if a model can skip all padding in its blocks."""
+"""The most padded tokens in a language model's part, unless it is a single text."""
+MAX_CLASSIFIED_TOKENS = {"cpu": 768, "cuda": 8192}
+"""The same for a classifier, which needs no memory for each token's logits."""
 _MAX_PADDING = 4
 
 
