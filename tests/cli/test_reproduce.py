@@ -358,7 +358,8 @@ def test_the_remedies_have_the_task_and_the_rates_that_real_fleet_chose():
     runs = plan_card(load_paper_reproduction_card("real-fleet-remedies")).list_runs()
     chosen = {record.protocol for record in tuned if record.entry == "FedStale-recent" and record.trial is None}
     assert {hash_with_real_files(run) for run in runs if run.entry == "FedStale-recent"} == chosen
-    assert len({(run.scenario.client.lr, run.scenario.strategy.server_lr) for run in runs}) == 1
+    ablations = [run.scenario for run in runs if run.entry != "Server rate 2"]
+    assert len({(scenario.client.lr, scenario.strategy.server_lr) for scenario in ablations}) == 1
 
 
 @pytest.mark.usefixtures("stand_ins")
