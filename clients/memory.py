@@ -149,17 +149,28 @@ class Memory:
         Return the positions in `clients` of the clients that have a vector, and float32 copies of their vectors.
         Without `copy`, the result may be a lasting row.
         """
-        ids = clients.tolist()
-        slots = {position: self._committed[client] for position, client in enumerate(ids) if client in self._committed}
-        if self.reads_pending and self._pending:
-            slots |= {position: self._pending[client] for position, client in enumerate(ids) if client in self._pending}
-            slots = dict(sorted(slots.items()))
+        slots = self._find_slots(clients)
         if not copy and self._has_lasting_rows and len(slots) == 1:
             ((position, slot),) = slots.items()
             return np.array([position], np.int64), self._blocks[slot]
         return np.array([*slots], np.int64), self._format.decode(
             self._device.move_array(self._copy_stored_vectors([*slots.values()]))
         )
+
+    def view_vectors(self, clients: Ids) -> dict[int, Rows] | None:
+        """Return the vectors of `read` by position, without copies, or None if they must be decoded or moved."""
+        if self._format.dtype != "float32" or self._device.is_gpu:
+            return None
+        return {position: self._get_stored_vector(slot) for position, slot in self._find_slots(clients).items()}
+
+    def _find_slots(self, clients: Ids) -> dict[int, int]:
+        """Return the slot of each client that has a readable vector, by its position in `clients`."""
+        ids = clients.tolist()
+        slots = {position: self._committed[client] for position, client in enumerate(ids) if client in self._committed}
+        if self.reads_pending and self._pending:
+            slots |= {position: self._pending[client] for position, client in enumerate(ids) if client in self._pending}
+            slots = dict(sorted(slots.items()))
+        return slots
 
     def read_columns(self, clients: Ids, start: int, stop: int) -> Rows:
         """Return a part of each client's latest vector, even a pending one, in RAM. A missing vector is zero."""

@@ -289,7 +289,12 @@ class PreparedTrainingTask:
         keeps_lanes = self.task.is_trial and self.hooks.start_rounds is None and self.node.store.states is None
         kernel = self.node.trainer.kernel_choice.sums
         sums = RunningSums(
-            self.hooks, kernel.add_rows, kernel.multiply_rows, kernel.multiply_and_square, kernel.add_lane
+            self.hooks,
+            kernel.add_rows,
+            kernel.multiply_rows,
+            kernel.multiply_and_square,
+            kernel.add_lane,
+            kernel.add_vectors,
         )
         return ReplyParts(self.task, sums, self.delivery, [] if keeps_lanes else None)
 

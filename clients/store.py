@@ -147,6 +147,10 @@ class ClientStore:
             return positions, rows
         return positions, rows.view(np.uint8)[:, : array.size * array.dtype.itemsize].copy().view(array.dtype)
 
+    def view_vectors(self, name: str, clients: Ids) -> dict[int, Rows] | None:
+        """Return what `Memory.view_vectors` does for this array."""
+        return None if name in self._other_types else self.memories[name].view_vectors(clients)
+
     def write(self, lane: LaneResult, vectors: Mapping[str, Rows], *, with_update: bool) -> None:
         """Store the trainer's state of a lane, and those of `vectors` that clients keep."""
         if self.states is not None and lane.states is not None:

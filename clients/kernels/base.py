@@ -12,6 +12,7 @@ import numpy.typing as npt
 from fedsim.core.aggregation_requests import (
     AddLane,
     AddRows,
+    AddVectors,
     MultiplyAndSquare,
     MultiplyRows,
     add_weighted_rows,
@@ -97,12 +98,14 @@ class Float64Sums:
     multiply_rows : returns the inner product of each pair of rows.
     multiply_and_square : also returns the squared norms of the second rows, if one pass can give both.
     add_lane : adds a lane to several requested sums at once, and returns the new totals of those that it can serve.
+    add_vectors : gives the bits of `add_weighted_rows` for separate vectors, without stacking them.
     """
 
     add_rows: AddRows = add_weighted_rows
     multiply_rows: MultiplyRows = compute_inner_products
     multiply_and_square: MultiplyAndSquare | None = None
     add_lane: AddLane | None = None
+    add_vectors: AddVectors | None = None
 
 
 class Kernel(Protocol):

@@ -118,6 +118,9 @@ class DenseStore:
         self.arrays[name] = self.arrays[name].copy()
         self.arrays[name][clients] = row
 
+    def view_vectors(self, name: str, clients: Ids) -> dict[int, Rows] | None:
+        return None
+
     def round_to_storage_format(self, name: str, clients: Ids, rows: Rows) -> Rows:
         return rows
 

@@ -685,6 +685,7 @@ SumRequest = LinearSum | Dot | ClientRows | ClientDots
 """A request that a strategy can make."""
 NodeRequest = SumRequest | StoredUpdatesRequest | SquaredNorms
 """A request that a node can receive."""
+AddVectors = Callable[[Total, Vector, Sequence[_Rows]], Vector]
 AddLane = Callable[[Mapping[str, NodeRequest], Mapping[str, Total], ClientBatchVectors], Mapping[str, Total]]
 
 

@@ -11,10 +11,12 @@ from fedsim.core.aggregation_requests import (
     ROUNDING_ERROR_PREFIX,
     AddLane,
     AddRows,
+    AddVectors,
     ClientBatchVectors,
     LinearSum,
     MultiplyAndSquare,
     MultiplyRows,
+    NodeRequest,
     SumScope,
     Total,
     Vector,
@@ -39,7 +41,9 @@ class RunningSums:
         multiply_rows: MultiplyRows | None = None,
         multiply_and_square: MultiplyAndSquare | None = None,
         add_lane: AddLane | None = None,
+        add_vectors: AddVectors | None = None,
     ) -> None:
+        self._add_vectors = add_vectors
         self._add_lane = add_lane
         self._add_rows = add_rows
         self._multiply_rows = multiply_rows
@@ -131,8 +135,15 @@ class RunningSums:
                 continue
             # The groups set the rounding, so they are those of all absent clients.
             for group in np.split(needed, np.flatnonzero(np.diff(needed // ROWS_PER_READ)) + 1):
-                seen, rows = self._run.store.read(request.of, absent[group])
-                if len(seen):
-                    self._totals[name] = request.add_absent_clients_stored_vectors(
-                        self._totals[name], absent[group[seen]], positions[group[seen]], rows
-                    )
+                self._totals[name] = self._add_stored(self._totals[name], request, absent[group], positions[group])
+
+    def _add_stored(self, total: Total, request: NodeRequest, clients: Ids, places: Ids) -> Total:
+        store = self._run.store
+        if self._add_vectors and type(request) is LinearSum and request.stale is not None:
+            vectors = store.view_vectors(request.of, clients)
+            if vectors:
+                return self._add_vectors(total, request.stale[places[[*vectors]]], [*vectors.values()])
+        seen, rows = store.read(request.of, clients)
+        if not len(seen):
+            return total
+        return request.add_absent_clients_stored_vectors(total, clients[seen], places[seen], rows)

@@ -84,15 +84,15 @@ def test_freeing_changes_no_bit(changes, monkeypatch):
 
 
 def test_a_sum_reads_only_the_stored_updates_that_have_a_coefficient(monkeypatch):
-    read = Memory.read
+    find = Memory._find_slots
     clients = []
 
-    def record(self, asked, **options):
+    def record(self, asked):
         if self._round == 7:
             clients.extend(asked.tolist())
-        return read(self, asked, **options)
+        return find(self, asked)
 
-    monkeypatch.setattr(Memory, "read", record)
+    monkeypatch.setattr(Memory, "_find_slots", record)
     fedsim.run(SCENARIO | PROBE)
     assert sorted(clients) == [0, 1, 5, 6, 7]
 

@@ -148,14 +148,30 @@ def _sums_plain_updates(request: LinearSum, terms: ClientBatchVectors) -> bool:
     return not request.stored or terms.get_rounded(DELTA) is terms.vectors[DELTA]
 
 
-def write_weighted_sum(vectors: Sequence[Floats], weights: Vector, total: Vector) -> None:
-    """Overwrite `total` with the weighted sum of separate vectors, added in turn."""
+def add_vectors(total: Total, weights: Vector, vectors: Sequence[Floats]) -> Vector:
+    """Do what `add_weighted_rows` does, for separate vectors."""
+    if len(vectors[0]) == 1:  # NumPy adds a single column in another order.
+        return add_weighted_rows(total, weights, np.stack(vectors))
+    start = total.compute() if isinstance(total, DeferredSum) else total
+    result = allocate_sum(len(vectors[0])) if start is None else start
+    write_weighted_sum(vectors, weights, result, onto=start)
+    return result
+
+
+def _numpy_rounds_products() -> bool:
+    """Return whether `add_weighted_rows` rounds each product, as the library does. Some builds of NumPy do not."""
+    return not add_weighted_rows(None, np.array([0.1, -0.1]), np.full((2, 64), 3, np.float32)).any()
+
+
+def write_weighted_sum(vectors: Sequence[Floats], weights: Vector, total: Vector, onto: Vector | None = None) -> None:
+    """Overwrite `total` with the weighted sum of separate vectors, added in turn, plus `onto`."""
     count = len(vectors)
     size = len(total)
     readable = [as_floats(vector) for vector in vectors]
     rows = (c_void_p * count)(*(get_address(vector, size) for vector in readable))
     factors = (c_double * count)(*weights.tolist())
-    load_library().fedsim_sum_rows(get_address(total, size, np.float64), None, None, factors, rows, count, size)
+    sums = [get_address(vector, size, np.float64) for vector in (total, None, onto)]
+    load_library().fedsim_sum_rows(*sums, factors, rows, count, size)
 
 
 def multiply_rows(left: npt.NDArray[Any], right: npt.NDArray[Any]) -> Vector:
@@ -191,4 +207,6 @@ def _locate_rows(rows: Floats) -> list[int]:
     return [first + k * rows.strides[0] for k in range(len(rows))]
 
 
-NATIVE_SUMS = Float64Sums(add_rows, multiply_rows, multiply_and_square, add_lane)
+NATIVE_SUMS = Float64Sums(
+    add_rows, multiply_rows, multiply_and_square, add_lane, add_vectors if _numpy_rounds_products() else None
+)
