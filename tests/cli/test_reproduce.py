@@ -33,7 +33,7 @@ from tests.data.stand_ins import write_cifar, write_complete_works, write_heart_
 
 pytestmark = pytest.mark.slow
 
-BENCHMARK_ROWS = 13
+BENCHMARK_ROWS = 14
 CARBON_MATRIX = "av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv"
 REAL_FILES = {
     "processed.cleveland.data": "a74b7efa387bc9d108d7d0115d831fe9b414b29ae7124f331b622b4efa0427c8",
@@ -353,10 +353,13 @@ def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
 
 
 @pytest.mark.usefixtures("stand_ins")
-def test_the_remedies_have_the_task_and_the_rates_that_real_fleet_chose():
-    tuned = read_records(list_builtin_cards()["real-fleet"].parent / "results/real-fleet.jsonl").values()
-    runs = plan_card(load_paper_reproduction_card("real-fleet-remedies")).list_runs()
-    chosen = {record.protocol for record in tuned if record.entry == "FedStale-recent" and record.trial is None}
+@pytest.mark.parametrize(("name", "setting"), [("real-fleet", ""), ("rare-clients", "long absences")])
+def test_the_remedies_have_the_task_and_the_rates_that_tuning_chose(name, setting):
+    tuned = read_records(list_builtin_cards()[name].parent / f"results/{name}.jsonl").values()
+    runs = plan_card(load_paper_reproduction_card(f"{name}-remedies")).list_runs()
+    chosen = {
+        one.protocol for one in tuned if (one.setting, one.entry, one.trial) == (setting, "FedStale-recent", None)
+    }
     assert {hash_with_real_files(run) for run in runs if run.entry == "FedStale-recent"} == chosen
     ablations = [run.scenario for run in runs if run.entry != "Server rate 2"]
     assert len({(scenario.client.lr, scenario.strategy.server_lr) for scenario in ablations}) == 1

@@ -1,0 +1,58 @@
+# yaml-language-server: $schema=../schema.json
+# Which part of fedstale_recent helps under `long absences`? All rows have the rates that rare-clients chose for it there.
+#
+#   fedsim data get cifar10
+#   fedsim reproduce rare-clients-remedies
+
+name: rare-clients-remedies
+seed: 11
+rounds: 1000
+
+data:
+  dataset: cifar10
+  order: content
+  clients: 100
+  partition: {kind: label_shares, alpha: 0.1}
+  test_per_client: 0.1
+  normalise: {mean: [0.4914, 0.4822, 0.4465], std: [0.2023, 0.1994, 0.2010]}
+
+model: {name: lenet, padded: false, init: torch}
+
+client: {local_steps: 5, batch_size: 16, lr: 0.05, clip_norm: 10, schedule: {kind: cosine, rounds: 1000}}
+
+compare:
+  - {name: FedStale-recent, strategy: {name: fedstale_recent, server_lr: 2}}
+  - {name: Weights only, strategy: {name: fedstale_recent, server_lr: 2, beta: 0}}
+  - {name: Recent updates only, strategy: {name: fedstale_recent, server_lr: 2, beta: 1, cutoff: 1}}
+
+# The setting keeps its name, so that the first row's records of rare-clients can replace its runs here.
+across:
+  availability:
+    - name: long absences
+      participation:
+        kind: markov
+        probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}
+        activation: 0.01
+
+evaluate: {every: 20, clients: all}
+
+engine: {kind: auto, nodes: 1}
+
+card:
+  title: The two parts of FedStale-recent on CIFAR-10, with long absences
+  source: {paper: "fedsim's own benchmark, with the law for participation of Wang and Ji, ICLR 2024"}
+  ours:
+    - >-
+      All methods: they have the task and the seeds of rare-clients, and the rates that it chose for FedStale-recent. The
+      other two rows are not tuned. A pilot saw the test seeds 11 and 12 in this pattern
+    - "Weights only: `beta: 0` stores nothing, and is FedAU divided by the sum of its weights"
+    - "Recent updates only: `beta: 1, cutoff: 1` is FedVARP among the clients of the last ten rounds"
+  seeds: 10
+  intervals: simultaneous
+  last: 5
+  columns: [test_accuracy, client_accuracy_p1, bytes_sent, bytes_stored]
+  claims:
+    - {says: Recent updates add to the weights, of: FedStale-recent, above: Weights only}
+    - {says: The weights add to recent updates, of: FedStale-recent, above: Recent updates only}
+  hours: {full: 0.4, quick: 0.01}
+  quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1}
