@@ -16,7 +16,7 @@ from fedsim.core.aggregation_requests import (
     LinearSum,
     MultiplyAndSquare,
     MultiplyRows,
-    NodeRequest,
+    StoredUpdatesRequest,
     SumScope,
     Total,
     Vector,
@@ -137,7 +137,7 @@ class RunningSums:
             for group in np.split(needed, np.flatnonzero(np.diff(needed // ROWS_PER_READ)) + 1):
                 self._totals[name] = self._add_stored(self._totals[name], request, absent[group], positions[group])
 
-    def _add_stored(self, total: Total, request: NodeRequest, clients: Ids, places: Ids) -> Total:
+    def _add_stored(self, total: Total, request: LinearSum | StoredUpdatesRequest, clients: Ids, places: Ids) -> Total:
         store = self._run.store
         if self._add_vectors and type(request) is LinearSum and request.stale is not None:
             vectors = store.view_vectors(request.of, clients)
