@@ -44,3 +44,9 @@ def read_max_update_age(strategy: Strategy) -> int | None:
 def mark_recent(last_round: Ids, round: int, max_age: int) -> Mask:
     """Mark the clients whose stored update may be read in `round`. A `last_round` of 0 means that there is none."""
     return last_round >= max(1, round - max_age)
+
+
+def compute_update_ages(last_round: Ids, round: int, max_age: int | None) -> Ids:
+    """Return the ages of the updates that a rule keeps after `round`. That round's own updates have the age 0."""
+    ages = round - last_round[last_round > 0]
+    return ages if max_age is None else ages[ages < max_age]

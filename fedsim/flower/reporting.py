@@ -16,6 +16,7 @@ from fedsim.core import Rule
 from fedsim.core.contracts import Parameters, PeerRule
 from fedsim.core.run_files import SPOOL_FILE
 from fedsim.core.strategy_traits import read_traits
+from fedsim.core.update_age import compute_update_ages, read_max_update_age
 from fedsim.engine.round.metrics import compute_squared_norm, measure_update_variance
 from fedsim.engine.run.flower_app import APP_METRIC_NAMES
 from fedsim.engine.run.run_description import summarize_timing
@@ -152,7 +153,7 @@ class Reporter:
         size = len(outcome.cohort)
         last_seen = self.deployment.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
-        ages = cohort.round - last_seen[last_seen > 0]
+        ages = compute_update_ages(last_seen, cohort.round, read_max_update_age(self.deployment.scenario.strategy))
         values = {
             "cohort_size": float(size),
             "empty_round": float(not size),

@@ -26,6 +26,7 @@ RULES = [
     ("fedstale", WEIGHTED),
     ("fedstale", {"probabilities": 0.8, "beta": "auto", "seed": 3}),
     ("fedstale", {"probabilities": "estimated", "beta": "per_client"}),
+    ("fedstale_recent", {"max_age": 2}),
     ("mifa", {}),
     ("./rule.py:Mine", {}),
     ("median", {}),
@@ -63,7 +64,8 @@ def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options,
     (simulated,) = run.client_params(0).values()
     assert x == pytest.approx(simulated, abs=1e-6)
     assert json.loads((out / "summary.json").read_text())["schedule_hash"] == run.summary["schedule_hash"]
-    for name in ["cohort_size", "update_variance", *(["memory_age_mean"] if rule == "fedvarp" else [])]:
+    ages = ["memory_age_mean", "memory_age_max"] if rule in ("fedvarp", "fedstale_recent") else []
+    for name in ["cohort_size", "update_variance", *ages]:
         assert read_column(out, name) == pytest.approx(read_column(run.folder, name), abs=1e-5)
     deployed, replayed = json.loads((out / "summary.json").read_text()), run.summary
     if rule == "median":

@@ -20,7 +20,7 @@ from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.rng import Mask
 from fedsim.core.state_serialization import SAVED_AS
-from fedsim.core.update_age import read_max_update_age
+from fedsim.core.update_age import compute_update_ages, read_max_update_age
 from fedsim.participation.message_account import MessageHistory
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import RoundResult
@@ -275,8 +275,7 @@ class RunTotals:
 
     def compute_stored_update_ages(self, round: int, max_age: int | None = None) -> npt.NDArray[np.int64]:
         """Return the age, in rounds, of each client's stored update. Clients without one are left out."""
-        ages = round - self.last_seen[self.last_seen > 0]
-        return ages if max_age is None else ages[ages < max_age]
+        return compute_update_ages(self.last_seen, round, max_age)
 
     def compute_client_weight_tv_distance(self, target: Vector) -> float:
         """Return the total variation distance between the clients' actual and intended weights in the objective.

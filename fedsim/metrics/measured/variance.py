@@ -32,7 +32,7 @@ METRICS = (
     Metric(
         "memory_age_mean",
         "1",
-        "number of rounds since a client last took part, averaged over clients",
+        "number of rounds since a client last took part, averaged over the clients whose update the rule keeps",
         "lower",
         MEMORIES,
         title="age of stored updates, mean",
@@ -41,7 +41,7 @@ METRICS = (
     Metric(
         "memory_age_max",
         "1",
-        "largest number of rounds since a client last took part",
+        "largest number of rounds since a client last took part, among those whose update the rule keeps",
         "lower",
         MEMORIES,
         title="age of stored updates, maximum",
