@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
 from fedsim.conformance.simulator import (
     QuadraticProblem,
     SimulationState,
     Verdict,
+    build_not_applicable_verdict,
     draw_bernoulli_cohorts,
     set_check_name,
     simulate,
 )
 from fedsim.core import Rule
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.state_serialization import UnsavableError, flatten_state, pack_state, restore_state
+from fedsim.core.update_age import read_max_update_age
 from fedsim.core.wording import count_noun
 
 COHORTS = [[0], [], [1], [0, 1], [], [1], [0, 1], [0]]
+MAX_CHECKED_AGE = 10_000
 
 
 @set_check_name("repeatable")
@@ -156,6 +162,26 @@ def check_empty_rounds(rule: Rule) -> Verdict:
         *_, last = simulate(rule, QuadraticProblem(), [[0], [1], *[[]] * 20, *draw_bernoulli_cohorts(20, 2, 0.5, 5)])
     finite = bool(np.isfinite(last.params).all())
     return Verdict("empty rounds", finite, f"the model ended at {last.params.tolist()}")
+
+
+@set_check_name("forgets")
+def check_old_updates_unused(rule: Rule) -> Verdict:
+    """Check that a stored update has no effect once it is older than the age that the rule declares."""
+    age = read_max_update_age(rule)
+    if age is None or age > MAX_CHECKED_AGE:
+        return build_not_applicable_verdict("forgets", f"the rule keeps updates for over {MAX_CHECKED_AGE:,} rounds")
+    *_, kept = simulate(rule, QuadraticProblem(), [[0, 1], *[[1]] * age])
+    updates = kept.memories[DELTA].copy()
+    updates[0] = 0
+    freed = replace(kept, memories={**kept.memories, DELTA: updates})
+    # Client 0 returns at once, or after one more round.
+    for cohorts in ([[0, 1], [1]], [[1], [0, 1]]):
+        *_, one = simulate(rule, QuadraticProblem(), cohorts, kept)
+        *_, other = simulate(rule, QuadraticProblem(), cohorts, freed)
+        if not np.array_equal(one.params, other.params, equal_nan=True):
+            observed = f"get_max_update_age() is {age}, but an older update moves the model; give it the coefficient 0"
+            return Verdict("forgets", holds=False, observed=observed)
+    return Verdict("forgets", holds=True, observed=f"freeing an update of the age {age + 1} changes nothing")
 
 
 def _convert_state_to_bytes(simulated: SimulationState) -> dict[str, bytes]:

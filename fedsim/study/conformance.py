@@ -29,6 +29,7 @@ from fedsim.conformance import (
 )
 from fedsim.conformance.flower import FLOWER_CHECKS, silenced_flower_log
 from fedsim.conformance.local_training import LocalTrainingCheckSetup, TrainingResult
+from fedsim.conformance.rules import check_old_updates_unused
 from fedsim.conformance.simulator import build_not_applicable_verdict, describe_check, set_check_name
 from fedsim.core import ClientHooks, Correction, FedsimError, Rule, ScenarioError
 from fedsim.core.client_hooks import BUILT_IN as BUILT_IN_HOOKS
@@ -36,6 +37,7 @@ from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.core.needs import collect_needs
 from fedsim.core.training_method import BuiltInTraining
 from fedsim.core.training_method import get_catalog as works
+from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.plugin import EXTENSION_POINT as PROCESSES
 from fedsim.participation.selectors import get_catalog as selectors
 from fedsim.participation.selectors.plugin import EXTENSION_POINT as SELECTORS
@@ -205,6 +207,8 @@ def _find_plugin_and_conformance_checks(
         reason = "has no server model" if rule.rule is None else "has several server models"
         raise ScenarioError(f"{name}: {reason}; `fedsim check` supports only strategies with one global model")
     checks: Sequence[Check] = (*RULE_CHECKS, *CORRECTION_CLAIM_CHECKS)
+    if read_max_update_age(rule) is not None:
+        checks = (*checks, check_old_updates_unused)
     if _runs_the_model(rule):
         checks = [_excuse_missing_model(one) for one in checks]
         if scenario.model.name != NETWORK_TEST_SCENARIO["model"]["name"]:

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.cli import main
 from fedsim.clients.memory import Memory
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
@@ -131,3 +132,18 @@ def test_a_rule_that_declares_a_wrong_age_is_stopped(age, error, tmp_path):
     (tmp_path / "mine.py").write_text("from fedsim.strategies.fedar import FedAR\n" + rule)
     with pytest.raises(error, match="get_max_update_age"):
         fedsim.run(SCENARIO | {"strategy": {"name": "./mine.py:Mine"}})
+
+
+@pytest.mark.parametrize(("declared", "code"), [(9, 1), (10, 0)])
+def test_check_finds_an_age_that_is_one_round_too_low(declared, code, tmp_path, capsys):
+    rule = f"class Mine(FedStaleRecent):\n    def get_max_update_age(self):\n        return {declared}\n"
+    (tmp_path / "mine.py").write_text("from fedsim.strategies.fedstale_recent import FedStaleRecent\n" + rule)
+    assert main(["check", "./mine.py:Mine"]) == code
+    assert ("get_max_update_age" in capsys.readouterr().out) == bool(code)
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 0.5), (0.5, 0)])
+def test_a_branch_cannot_start_or_stop_storing_updates(before, after):
+    parent = fedsim.run(SCENARIO, rounds=2, strategy__beta=before).folder
+    with pytest.raises(ScenarioError, match=r"strategy\.beta.*stores updates"):
+        fedsim.branch(parent, rounds=4, strategy__beta=after)

@@ -43,7 +43,10 @@ def check_clients_can_follow(parent: Experiment, branch: Experiment, changes: Se
     if parent.num_nodes != branch.num_nodes:
         raise refuse(["engine.nodes"], f"the checkpoint holds the clients' state in {parent.num_nodes} nodes")
     if parent.client_state != branch.client_state:
-        raise refuse(_list_suspects(changes), "the clients would store other arrays than the checkpoint holds")
+        reason = "the clients would store other arrays than the checkpoint holds"
+        if parent.scenario.strategy.stores_updates != branch.scenario.strategy.stores_updates:
+            reason = "the rule stores updates with only one of the two values, and a branch cannot start or stop that"
+        raise refuse(_list_suspects(changes), reason)
     if not _are_equal(_describe_clients(parent), _describe_clients(branch)):
         raise refuse(_list_suspects(changes), "the clients' data, their groups or the attackers would differ")
     # The checkpoint holds only counts of rounds, which the branch would charge at its own price.
