@@ -256,7 +256,7 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
             "aggregated updates", 2 * 8 * size * held, "ram", f"{held} replies x 2 sums x {size:,} float64 values"
         )
     if need is not None:
-        note = f"{need.num_clients:,} participating clients x {need.bytes_per_client:,} bytes"
+        note = f"{need.num_clients:,} clients with state x {need.bytes_per_client:,} bytes"
         yield ResourceRequirement("stored client state", need.total_bytes, need.tier, note)
     in_flight = list(_list_async_training_ram_needs(experiment))
     yield from in_flight
