@@ -75,6 +75,10 @@ def metadata(grid, ids):
         print("RESULT", str(error)[:15])
 """
 ERRORS = """
+@client.train()
+def train(msg, context):
+    return Message(RecordDict(), reply_to=msg)
+
 @client.query()
 def query(msg, context):
     mine = context.state.metric_records.setdefault("mine", MetricRecord({"calls": 0}))
@@ -91,6 +95,7 @@ def main(grid, context):
         print("RESULT", sorted(reply.content["m"]["calls"] for reply in replies if reply.has_content()))
         errors = [reply.error for reply in replies if reply.has_error()]
         print("RESULT", [(error.code, "no data here" in error.reason) for error in errors])
+    ask(grid, ids[:1], "train")  # Unlike Flower, fedsim fails an app in which every training fails.
     reply = ask(grid, ids[:1], "train.missing")[0]
     print("RESULT", reply.error.code, "No train function registered with name 'missing'" in reply.error.reason)
     metadata(grid, ids)  # now that all workers are up: a message has its time to live
