@@ -30,6 +30,7 @@ from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_s
 from rare_clients import (
     AVERAGED,
     FLEET,
+    REMEDIES,
     SERIES,
     TASKS,
     draw_differences,
@@ -40,6 +41,7 @@ from rare_clients import (
     tabulate_gossip,
     tabulate_headline,
     tabulate_recent,
+    tabulate_remedies,
 )
 
 from fedsim.analysis.cards.files import JSON_FILE
@@ -102,7 +104,7 @@ def save_results(folders: Sequence[str]) -> None:
         name = result["card"]
         overrides = [*OVERRIDES.get(name, ())]
         is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
-        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *AVERAGED) and is_changed:
+        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *AVERAGED, *REMEDIES) and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         if name in SOURCES and not any(table["metric"] in ("published", "summary") for table in result["tables"]):
@@ -157,6 +159,7 @@ def build_pages() -> dict[str, str]:
         "unpublished": _format_unpublished(recorded),
         "fleet": join_cells(*tabulate_fleet(recorded)),
         "recent": join_cells(*tabulate_recent(recorded)),
+        "remedies": join_cells(*tabulate_remedies(recorded)),
         "averaged": join_cells(*tabulate_averaged(recorded)),
         "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
         "gossip": join_cells(*tabulate_gossip(recorded)),

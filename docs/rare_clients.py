@@ -10,13 +10,14 @@ from statistics import fmean
 from typing import Any
 
 from fedsim.analysis.render.figures import render_panels_png
-from fedsim.analysis.results.paired_statistics import Paired
+from fedsim.analysis.results.paired_statistics import Paired, PairedDifference
 from fedsim.analysis.views.chart import AxisOptions, Level, Line, Mark, Plot, label_positions
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
 FLEET = "real-fleet"
 AVERAGED = ("rare-clients-average", "rare-clients-average-daily")
+REMEDIES = ("real-fleet-remedies", "rare-clients-remedies")
 RECENT = "FedStale-recent"
 PILOT_SEEDS = (11, 12, 19)
 METRICS = {"test_accuracy": "all data", "client_accuracy_p1": "rarest tenth"}
@@ -137,13 +138,39 @@ def tabulate_recent(results: Mapping[str, Result]) -> tuple[list[str], list[list
     return ["gain over FedAvg", "all ten seeds", "the seven that the pilot did not see"], rows
 
 
-def _format_gain(comparison: Result, without: tuple[int, ...]) -> str:
+def tabulate_remedies(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and a row for each variant and rival of FedStale-recent in the two cards of its parts."""
+    phones, absences = (results[name] for name in REMEDIES)
+    comparisons = {"real phones": phones["comparison"], **absences["settings"]}
+    tuned = {"real phones": results[FLEET]["comparison"], **results["rare-clients"]["settings"]}
+    rows = []
+    for title, comparison in comparisons.items():
+        scores = _read_scores(comparison)
+        fedavg = _read_scores(tuned[title])["FedAvg"]
+        paired = Paired(scores, RECENT, level=comparison["difference_level"])
+        # The level of the tuned card gives the first row the interval that it has in the table of gains.
+        gains = Paired(scores | {"tuned": fedavg}, "tuned", level=tuned[title]["difference_level"]).differences
+        for label, accuracy in paired.intervals.items():
+            difference = "baseline" if label == RECENT else _format_interval(paired.differences[label])
+            rows.append([f"{title}, {label}", f"{accuracy.mean:.1f}", difference, _format_interval(gains[label])])
+    return ["CIFAR-10", "accuracy", f"difference to {RECENT}", "gain over the tuned FedAvg"], rows
+
+
+def _read_scores(comparison: Result, without: tuple[int, ...] = ()) -> dict[str, dict[int, float]]:
     scores = {}
     for entry in comparison["strategies"]:
         values = zip(comparison["seeds"], _read_percent(entry, "test_accuracy").values(), strict=True)
         scores[entry["label"]] = {seed: value for seed, value in values if seed not in without}
-    gain = Paired(scores, "FedAvg", level=comparison["difference_level"]).differences[RECENT]
-    return f"{gain.mean:+.1f} [{gain.low:+.1f}, {gain.high:+.1f}]"
+    return scores
+
+
+def _format_gain(comparison: Result, without: tuple[int, ...]) -> str:
+    paired = Paired(_read_scores(comparison, without), "FedAvg", level=comparison["difference_level"])
+    return _format_interval(paired.differences[RECENT])
+
+
+def _format_interval(difference: PairedDifference) -> str:
+    return f"{difference.mean:+.1f} [{difference.low:+.1f}, {difference.high:+.1f}]"
 
 
 def tabulate_averaged(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
