@@ -39,11 +39,11 @@ class Claim:
     averaged over the last `card.last` evaluations. Variances and biases are averaged over all rounds."""
     of: Annotated[str, MinLen(1)]
     """The label of the `compare:` entry that the claim is about: fedvarp, fedstale:beta=0.2, or a variant's name."""
-    above: str | float | None = None
+    above: float | str | None = None
     """Claim that the metric is higher than this number, or than the metric of the `compare:` entry with this label."""
-    below: str | float | None = None
+    below: float | str | None = None
     """Claim that the metric is lower than this number, or than the metric of the `compare:` entry with this label."""
-    within: str | float | None = None
+    within: float | str | None = None
     """Claim that the metric differs by at most `by` from this number, or from the metric of the `compare:` entry with
     this label."""
     by: float = 0.0
@@ -67,7 +67,7 @@ class Claim:
     @property
     def comparison_baseline(self) -> str | float:
         """The baseline of a paper's claim: the label of another strategy under `compare:`, or a fixed number."""
-        value: str | float | None = getattr(self, self.comparison_kind)
+        value: float | str | None = getattr(self, self.comparison_kind)
         assert value is not None, "a validated claim has exactly one side"
         return value
 
