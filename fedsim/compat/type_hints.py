@@ -41,7 +41,7 @@ def evaluate_annotations(target: object) -> None:
     if not ARE_LAZY:
         return
     name = getattr(target, "__module__", None) or ""
-    variables = getattr(sys.modules.get(name), "__dict__", {}).values()
+    variables = list(getattr(sys.modules.get(name), "__dict__", {}).values())
     neighbors = [one for one in variables if issubclass(type(one), type | FunctionType) and one.__module__ == name]
     waiting: list[Any] = [target, type(target), *neighbors]
     seen = set()

@@ -294,7 +294,7 @@ def _find_checkpoint_dataclass(preferred: tuple[str, ...], name: str, stored: fr
     renamed = {
         candidate
         for module in (*preferred, *fedsim_modules)
-        for candidate in namespaces[module].values()
+        for candidate in list(namespaces[module].values())
         if has_stored_fields(candidate)
     }
     exact = [candidate for candidate in renamed if len(fields(candidate)) == len(stored)] or [*renamed]

@@ -63,7 +63,7 @@ def check_metric_name(name: str, *others: str) -> str | None:
     """
     if get_metric_definition(name) is not None:
         return None
-    candidates = (*METRICS, *(f"test_{task_metric}" for task_metric in configured_metrics), *others)
+    candidates = (*METRICS, *(f"test_{task_metric}" for task_metric in configured_metrics.copy()), *others)
     return f"{name!r} is not a metric{did_you_mean(name, candidates)}"
 
 

@@ -6,6 +6,8 @@ import ast
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 
+from fedsim.system.python_parser import PARSER_LOCK
+
 IMPORT_FUNCTIONS = ("import_module", "__import__")
 LISTING_FUNCTIONS = ("iter_modules", "walk_packages")
 
@@ -24,7 +26,8 @@ def find_imports(text: bytes, package: str) -> tuple[str, ...]:
     ('.pkg.*', 'nets.*')
     """
     try:
-        tree = ast.parse(text)
+        with PARSER_LOCK:
+            tree = ast.parse(text)
     except (SyntaxError, ValueError):
         return ()
     return tuple(name for node in ast.walk(tree) for name in _list_imported_names(node, package))

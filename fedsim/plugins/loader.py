@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from importlib.machinery import ModuleSpec
 from importlib.util import spec_from_loader
+from threading import Lock
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -133,14 +134,16 @@ class _TransferredPackageFinder:
     """
 
     def __init__(self, path: str) -> None:
-        self._packages = [name for name, source in _finder.received.items() if source.package == path]
+        self._packages = [name for name, source in _finder.received.copy().items() if source.package == path]
         if not path or not self._packages or os.path.isdir(path):
             raise ImportError(path)
 
     def iter_modules(self, prefix: str = "") -> list[tuple[str, bool]]:
         """Return (name, is_package) for each module of a plugin package whose source was sent to this worker."""
         inside = {
-            n.rpartition(".")[2]: s for n, s in _finder.received.items() if n.rpartition(".")[0] in self._packages
+            n.rpartition(".")[2]: s
+            for n, s in _finder.received.copy().items()
+            if n.rpartition(".")[0] in self._packages
         }
         return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
 
@@ -295,7 +298,8 @@ class ModuleFolder:
 
     def list_changed_files(self) -> list[str]:
         """Return the source files in this plugin folder that have been edited since they were imported."""
-        return [source.path for source in self.loaded.values() if not _is_source_file_unchanged(source)]
+        sources = self.loaded.copy()  # Another thread may import a file meanwhile.
+        return [source.path for source in sources.values() if not _is_source_file_unchanged(source)]
 
     def collect_source_code(self, dotted: str) -> dict[str, ModuleSource]:
         """Return the source code of a plugin module and of the modules that it imports from its own folder.
@@ -404,6 +408,7 @@ def find_import_root(file: str) -> tuple[str, str]:
 
 _generations: dict[str, int] = {}
 _current: dict[str, ModuleFolder] = {}
+_current_lock = Lock()
 
 
 def get_module_folder(path: str, beside: str = "") -> ModuleFolder:
@@ -413,14 +418,15 @@ def get_module_folder(path: str, beside: str = "") -> ModuleFolder:
     """
     path = os.path.abspath(path)
     key = f"{path}:{beside}" if beside else path
-    folder = _current.get(key)
-    if folder is None or folder.has_changed_files():
-        _install_import_hooks()
-        # Use a new package name, because objects from the old modules may still exist.
-        number = _generations[key] = _generations.get(key, 0) + 1
-        stem = re.sub(r"\W", "_", os.path.basename(path)) or "root"
-        root = f"{stem}_{sha256(key.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
-        folder = _current[key] = _finder.roots[root] = ModuleFolder(path, f"{PACKAGE}.{root}", beside)
+    with _current_lock:
+        folder = _current.get(key)
+        if folder is None or folder.has_changed_files():
+            _install_import_hooks()
+            # Use a new package name, because objects from the old modules may still exist.
+            number = _generations[key] = _generations.get(key, 0) + 1
+            stem = re.sub(r"\W", "_", os.path.basename(path)) or "root"
+            root = f"{stem}_{sha256(key.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
+            folder = _current[key] = _finder.roots[root] = ModuleFolder(path, f"{PACKAGE}.{root}", beside)
     return folder
 
 

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from importlib import metadata
 from pathlib import Path
 from types import ModuleType
@@ -41,6 +41,7 @@ from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 from fedsim.plugins.stale_modules import find_files_edited_since_import
 from fedsim.plugins.start_method import keep_fork_as_default
 from fedsim.plugins.typo_suggestions import did_you_mean
+from fedsim.system.python_parser import PARSER_LOCK
 
 OBJECT_PREFIX = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""
@@ -127,7 +128,7 @@ class PluginRef:
         """Whether the plugin is a Python object without a source file. To resume a run, the user must pass it again."""
         return str(self.text).startswith(f"{OBJECT_PREFIX}:")
 
-    @property
+    @cached_property
     def location(self) -> str:
         """Where the plugin is defined, as FILE:LINE, or else the plugin's name as written in the scenario."""
         return find_definition_file_and_line(self.target) or str(self.text)
@@ -225,7 +226,8 @@ def find_definition_file_and_line(target: Any) -> str:
     """Return FILE:LINE of a class or function, or of an object's class; empty when it has no source."""
     owner = target if inspect.isclass(target) or inspect.isroutine(target) else type(target)
     try:
-        return f"{inspect.getsourcefile(owner)}:{inspect.getsourcelines(owner)[1]}"
+        with PARSER_LOCK:
+            return f"{inspect.getsourcefile(owner)}:{inspect.getsourcelines(owner)[1]}"
     except (OSError, TypeError):
         return ""
 

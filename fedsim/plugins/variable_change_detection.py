@@ -84,7 +84,7 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
         variables = dict(vars(sys.modules[name]))
         classes = (value for value in variables.values() if isinstance(value, type) and value.__module__ == name)
         # Skip enumerations: they cache combinations of their members on first use.
-        spaces = {f"{value.__name__}.": vars(value) for value in classes if not isinstance(value, EnumType)}
+        spaces = {f"{value.__name__}.": vars(value).copy() for value in classes if not isinstance(value, EnumType)}
         yield (
             os.path.basename(file),
             {

@@ -28,6 +28,7 @@ from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
 from fedsim.scenario.released_names import is_released_name
+from fedsim.system.python_parser import PARSER_LOCK
 
 
 @dataclass(frozen=True)
@@ -337,7 +338,8 @@ def read_field_docstrings(cls: type) -> dict[str, str]:
 
 def _read_field_docstrings(cls: type) -> dict[str, str]:
     try:
-        tree = ast.parse(dedent(inspect.getsource(cls)))
+        with PARSER_LOCK:
+            tree = ast.parse(dedent(inspect.getsource(cls)))
     except (OSError, TypeError):  # Without source files, fedsim still runs but has no field descriptions.
         return {}
     body = tree.body[0].body if isinstance(tree.body[0], ast.ClassDef) else []

@@ -12,6 +12,7 @@ from functools import lru_cache
 from typing import Any
 
 from fedsim.core.client_names import parse_whole_number
+from fedsim.system.python_parser import PARSER_LOCK
 
 _PART = re.compile(r"(?:(train)(?:ing)?|(test)(?:ing)?|(val)(?:id|idation)?)(?:[_ -]?(?:set|ids?|idxs?|indices))?")
 _PICKLE = re.compile(rb"\x80[\x02-\x05]|\([dl]p[0-9]+\n|[}\]]q[\x00\x01]")
@@ -139,7 +140,8 @@ def _parse_value(content: bytes) -> Any:
     except (json.JSONDecodeError, RecursionError) as error:
         json_error = error
     try:
-        tree = ast.parse(re.sub(r"(?<=defaultdict\()<[^>]*>, ", "", text.strip()), mode="eval")
+        with PARSER_LOCK:
+            tree = ast.parse(re.sub(r"(?<=defaultdict\()<[^>]*>, ", "", text.strip()), mode="eval")
     except (SyntaxError, ValueError, RecursionError, MemoryError):
         raise ValueError(f"is neither JSON nor a printed Python dict: {json_error}") from None
     return _convert_python_value(tree.body)

@@ -108,7 +108,7 @@ def list_checks() -> tuple[RegisteredScenarioCheck, ...]:
     """Find and return all registered scenario checks, ordered by module."""
     package = __name__.rpartition(".")[0]
     modules = [import_module(info.name) for info in walk_packages(import_module(package).__path__, f"{package}.")]
-    members = (member for module in modules for member in vars(module).values() if callable(member))
+    members = (member for module in modules for member in list(vars(module).values()) if callable(member))
     return tuple(
         dict.fromkeys(
             member.check for member in members if isinstance(getattr(member, "check", None), RegisteredScenarioCheck)
