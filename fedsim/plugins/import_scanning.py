@@ -6,7 +6,7 @@ import ast
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 
-from fedsim.system.python_parser import PARSER_LOCK
+from fedsim.plugins.python_parser import PARSER_LOCK
 
 IMPORT_FUNCTIONS = ("import_module", "__import__")
 LISTING_FUNCTIONS = ("iter_modules", "walk_packages")

@@ -37,11 +37,11 @@ from fedsim.plugins.loader import (
     locate_user_module,
     register_transferred_source_code,
 )
+from fedsim.plugins.python_parser import PARSER_LOCK
 from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 from fedsim.plugins.stale_modules import find_files_edited_since_import
 from fedsim.plugins.start_method import keep_fork_as_default
 from fedsim.plugins.typo_suggestions import did_you_mean
-from fedsim.system.python_parser import PARSER_LOCK
 
 OBJECT_PREFIX = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""

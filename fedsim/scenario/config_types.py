@@ -27,8 +27,8 @@ from fedsim.core.config.serialization import NamedSections
 from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
+from fedsim.plugins.python_parser import PARSER_LOCK
 from fedsim.scenario.released_names import is_released_name
-from fedsim.system.python_parser import PARSER_LOCK
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any
 
 from fedsim.core.client_names import parse_whole_number
-from fedsim.system.python_parser import PARSER_LOCK
+from fedsim.plugins.python_parser import PARSER_LOCK
 
 _PART = re.compile(r"(?:(train)(?:ing)?|(test)(?:ing)?|(val)(?:id|idation)?)(?:[_ -]?(?:set|ids?|idxs?|indices))?")
 _PICKLE = re.compile(rb"\x80[\x02-\x05]|\([dl]p[0-9]+\n|[}\]]q[\x00\x01]")
