@@ -38,6 +38,15 @@ def test_fedstale_without_stale_updates_equals_fedau(tmp_path, caplog, cutoff):
     assert stale == train(tmp_path / "b", name="fedau", cutoff=cutoff)
 
 
+@pytest.mark.parametrize(
+    ("rule", "warnings"),
+    [({"name": "fedau"}, 1), ({"name": "fedsteer", "core_size": 2, **ESTIMATED}, 1), ({"name": "fedstale_recent"}, 0)],
+)
+def test_a_large_weight_gets_no_warning_if_the_rule_divides_by_the_sum(tmp_path, caplog, rule, warnings):
+    train(tmp_path / "run", cutoff=None, **rule)
+    assert caplog.text.count("strategy.cutoff") == warnings
+
+
 def estimate_after_absence(rule):
     state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.full(2, 0.5)))
     inverse = getattr(state, "inverse", state)

@@ -50,13 +50,19 @@ class StepWarnings(RoundFeature):
 def _find_dominant_client(rule: Rule | None, outcome: RoundResult, population: Population) -> Iterator[tuple[str, str]]:
     clients = outcome.cohort.clients
     estimates = outcome.diagnostics.vectors[WEIGHT][clients]
-    shares = population.weights[clients] * estimates
+    # A rule may divide the weights by their sum, which only its coefficients show.
+    if outcome.coefficients is not None:
+        shares = outcome.coefficients.fresh
+        verb = "counts"
+    else:
+        shares = population.weights[clients] * estimates
+        verb = "may count"
     top = shares.argmax()
     # Under full participation, the shares sum to 1.
     dominates = shares[top] > max(1.001, shares.sum() - shares[top])
     if dominates and estimates[top] >= LONG_INTERVAL and read_option(rule, "cutoff") is None:
         cause = f"client {clients[top]} has the estimated weight 1/p = {estimates[top]:.0f} after a long absence"
-        effect = f"its update counts as {shares[top]:.3g} full rounds"
+        effect = f"its update {verb} as {shares[top]:.3g} full rounds"
         yield "cutoff", f"{cause}, so {effect}; set `cutoff` to bound the weight (FedAU uses 50)"
 
 
