@@ -31,8 +31,10 @@ class ForgetsUpdates(Protocol):
 def read_max_update_age(strategy: Strategy) -> int | None:
     """Return the age up to which a strategy reads stored updates, or None if it reads all or none."""
     rule: object = strategy.rule
-    if not strategy.stores_updates or not isinstance(rule, ForgetsUpdates):
+    if not isinstance(rule, ForgetsUpdates) or not strategy.stores_updates:
         return None
+    if not callable(rule.get_max_update_age):
+        raise ScenarioError("strategy: get_max_update_age must be a method; define it with `def`, without @property")
     age: object = rule.get_max_update_age()
     if age is None:
         return None

@@ -1,5 +1,7 @@
 """A rule's limit on the age of stored updates frees them, and changes no result."""
 
+import re
+
 import numpy as np
 import pytest
 
@@ -132,6 +134,16 @@ def test_a_rule_that_declares_a_wrong_age_is_stopped(age, error, tmp_path):
     (tmp_path / "mine.py").write_text("from fedsim.strategies.fedar import FedAR\n" + rule)
     with pytest.raises(error, match="get_max_update_age"):
         fedsim.run(SCENARIO | {"strategy": {"name": "./mine.py:Mine"}})
+
+
+@pytest.mark.parametrize("decorator", ["", "@property"])
+@pytest.mark.parametrize("section", ["strategy: ./mine.py:Mine", "compare: [fedavg, ./mine.py:Mine]"])
+def test_validate_rejects_an_invalid_age_with_its_line(decorator, section, tmp_path, capsys):
+    rule = f"class Mine(FedAR):\n    {decorator}\n    def get_max_update_age(self):\n        return 0\n"
+    (tmp_path / "mine.py").write_text("from fedsim.strategies.fedar import FedAR\n" + rule)
+    (tmp_path / "a.yaml").write_text(f"{section}\nname: a\nrounds: 2\ndata: {{dataset: digits}}\nmodel: linear\n")
+    assert main(["validate", "a.yaml"]) == 2
+    assert re.search(r"a\.yaml:1.*get_max_update_age", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(("declared", "code"), [(9, 1), (10, 0)])

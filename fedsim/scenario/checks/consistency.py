@@ -18,6 +18,7 @@ from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.client_names import ClientNames
 from fedsim.core.config.input_files import iterate_input_files
 from fedsim.core.strategy_traits import read_traits
+from fedsim.core.update_age import read_max_update_age
 from fedsim.data.client_naming import predict_client_names
 from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
@@ -241,6 +242,15 @@ def check_client_options_fit_float32(client: LocalTrainingConfig) -> ProblemIter
 def check_strategy_options_fit_float32(strategy: Strategy) -> ProblemIterator:
     """Reject strategy settings that would become zero or infinite in float32."""
     yield from check_float32_range(strategy, ("strategy",))
+
+
+@register_check("strategy", for_each_strategy=True)
+def check_declared_update_age(strategy: Strategy) -> ProblemIterator:
+    """Reject an invalid limit on the age of stored updates."""
+    try:
+        read_max_update_age(strategy)
+    except ScenarioError as error:
+        yield ("strategy",), str(error).removeprefix("strategy: ")
 
 
 def check_float32_range(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
