@@ -183,6 +183,8 @@ def validate_config(
         node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.location)
         if _report_unannotated_options(node, cls, known, path, report):
             return INVALID
+        hidden = f"the built-in {cls.plugin_ref.text}, which an installed plugin replaces"
+        others = {hidden if name == cls.plugin_ref.text else name: other for name, other in others.items()}
     if {"clients", "partition"} <= known.keys():
         node = _add_clients_of_split_file(node, known["partition"], report.folder)
     values, valid = validate_section_keys(node, known, path, key, report, others=others)

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.run_folder.reader import read_folder
 from fedsim.scenario import from_dict
@@ -141,3 +142,5 @@ def test_an_installed_plugin_keeps_the_name(tmp_path, monkeypatch):
     (tmp_path / "own_recent.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg): ...\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert run_trajectory(EXAMPLE.replace(", max_age: 2", ""), 2, tmp_path) == [2, 3]
+    with pytest.raises(ScenarioError, match=r"strategy\.max_age.*installed plugin"):
+        run_trajectory(EXAMPLE, 2, tmp_path)

@@ -110,7 +110,8 @@ def _explain_refusal(change: Change, parent: Scenario, branch: Scenario) -> str 
     if kind is None:
         return ALLOWED
     if kind == "rule" and _raises_update_age(parent, branch):
-        return f"the parent's rule has forgotten updates older than {read_max_update_age(parent.strategy)} rounds"
+        age = read_max_update_age(parent.strategy)
+        return f"the parent's rule forgets updates after {age} rounds, and a branch can only lower that age"
     if key in ("stop", "stop.metric") and change.after is not None:
         return "the parent has not tracked what this condition needs"
     if kind in ("rate", "steps", "availability") and parent.buffered_server is not None:

@@ -44,8 +44,10 @@ def check_clients_can_follow(parent: Experiment, branch: Experiment, changes: Se
         raise refuse(["engine.nodes"], f"the checkpoint holds the clients' state in {parent.num_nodes} nodes")
     if parent.client_state != branch.client_state:
         reason = "the clients would store other arrays than the checkpoint holds"
-        if parent.scenario.strategy.stores_updates != branch.scenario.strategy.stores_updates:
-            reason = "the rule stores updates with only one of the two values, and a branch cannot start or stop that"
+        stored_before = parent.scenario.strategy.stores_updates
+        if stored_before != branch.scenario.strategy.stores_updates:
+            which, other = ("parent", "branch") if stored_before else ("branch", "parent")
+            reason = f"the {which}'s rule stores updates, and the {other}'s does not"
         raise refuse(_list_suspects(changes), reason)
     if not _are_equal(_describe_clients(parent), _describe_clients(branch)):
         raise refuse(_list_suspects(changes), "the clients' data, their groups or the attackers would differ")
