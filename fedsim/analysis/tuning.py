@@ -102,6 +102,7 @@ class GridSearchResults:
     verdicts : by method, a verdict that does not follow from `open_keys`.
     caveats : sentences about the limits of this tuning, which every table repeats.
     edge_keys : by method, the open keys that have a side without any trial nearby.
+    untried : by bracketed method, the values next to its choice that the search stepped over.
     """
 
     metric: str
@@ -119,6 +120,7 @@ class GridSearchResults:
     verdicts: Mapping[str, str] = field(default_factory=dict)
     caveats: tuple[str, ...] = ()
     edge_keys: Mapping[str, tuple[str, ...]] | None = None
+    untried: Mapping[str, tuple[Mapping[str, float], ...]] = field(default_factory=dict)
 
     def of_method(self, label: str) -> GridSearchResults:
         """Return the results of one method, under the metric that scored it."""
@@ -272,6 +274,7 @@ class GridSearchResults:
             "tried": cells,
             "kept": skipped,
             **({"metrics": dict(self.metrics)} if self.metrics else {}),
+            **({"untried": dict(self.untried)} if self.untried else {}),
             **({"caveats": self.caveats} if self.caveats else {}),
         }
 
@@ -307,8 +310,13 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
     verdict = describe_verdict(tuning, label)
     if verdict not in (ALL_DIVERGED, NOT_LEARNED) and (edges := tuning._find_edge_keys(label)):
         verdict += f", at the edge of {', '.join(edges)}"
+    caveats = tuning.caveats
+    if label in tuning.untried:
+        verdict += ", with gaps"
+        values = ", ".join(map(format_settings, tuning.untried[label]))
+        caveats += (f"tuning skipped values next to its choice, which may be better ({values})",)
     trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
-    return Preparation(knows, tuning.selection_metric_text, verdict, trials, tuning.caveats)
+    return Preparation(knows, tuning.selection_metric_text, verdict, trials, caveats)
 
 
 def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:

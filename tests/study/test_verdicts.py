@@ -1,10 +1,12 @@
-"""A verdict does not call a choice bracketed while an untried neighbor is far better."""
+"""Where an untried neighbor of a choice is far better, the verdict or a note says that it was not tried."""
 
+import json
 from dataclasses import dataclass
 
 import pytest
 
 import fedsim
+from fedsim.cli import main
 from fedsim.core import LinearSum, Rule
 
 
@@ -39,3 +41,43 @@ def test_a_failure_at_a_larger_client_rate_does_not_close_the_server_rate(tmp_pa
     (label,) = study.labels
     assert study.tuning.get_verdict(label) == study.as_json()["tuning"]["verdicts"][label] == "budget spent"
     assert study.tuning.open_keys[label] == ("strategy.server_lr",)
+
+
+def tune_quadratic(folder, tune):
+    """Tune a client rate whose best value is 1, from a start of 0.5."""
+    scenario = {
+        "name": "toy",
+        "rounds": 3,
+        "data": {"dataset": "quadratic", "centers": [[0.0], [2.0]]},
+        "model": {"name": "point", "init": [4.0]},
+        "client": {"local_steps": 1, "lr": 0.5},
+        "engine": {"kind": "serial", "nodes": 1},
+    }
+    return fedsim.compare(scenario, [{"name": "fedavg", "server_lr": 1.0}], 1, tune=tune, parallel=1, out=folder)
+
+
+def test_a_note_names_the_values_that_a_search_stepped_over_until_it_tries_them(tmp_path, quick_studies, capsys):
+    coarse = tune_quadratic(tmp_path, {"budget": 3})
+    untried = [{"client.lr": 0.25}, {"client.lr": 1.0}]
+    assert coarse.tuning.get_verdict("fedavg") == "bracketed"
+    assert list(coarse.tuning.untried["fedavg"]) == untried
+    assert json.loads((tmp_path / "comparison.json").read_text())["tuning"]["untried"] == {"fedavg": untried}
+    table = (tmp_path / "table.md").read_text()
+    assert "(client.lr=0.25, client.lr=1)" in table
+    assert "bracketed, with gaps" in table
+    assert main(["table", str(tmp_path)]) == 0
+    assert "(client.lr=0.25, client.lr=1)" in " ".join(capsys.readouterr().out.split())
+
+    fine = tune_quadratic(tmp_path, {"budget": 5})
+    assert fine.tuning.best_settings_by_method["fedavg"].values == {"client.lr": 1.0}
+    assert fine.tuning.get_verdict("fedavg") == "bracketed"
+    assert "untried" not in fine.as_json()["tuning"]
+    assert "skipped" not in (tmp_path / "table.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("tune", "verdict"), [({"grid": {"client.lr": [0.125, 0.5, 2.0]}}, "bracketed"), ({"budget": 2}, "budget spent")]
+)
+def test_a_fixed_grid_and_an_open_key_get_no_note_on_gaps(tmp_path, quick_studies, tune, verdict):
+    study = tune_quadratic(tmp_path, tune)
+    assert (study.tuning.get_verdict("fedavg"), study.tuning.untried) == (verdict, {})

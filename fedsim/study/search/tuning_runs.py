@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from math import isnan, nan
+from math import isfinite, isnan, nan
 from statistics import fmean
 
 import numpy as np
@@ -22,7 +22,7 @@ from fedsim.scenario import Scenario
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import race
 from fedsim.study.search.optimized_metric import choose_search_metric
-from fedsim.study.search.pattern import Point, find_edge_axes, find_open_axes, rank_points
+from fedsim.study.search.pattern import Point, find_edge_axes, find_gaps, find_open_axes, rank_points
 from fedsim.study.search.tuning import TuningCandidate, TuningGrid
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
@@ -198,6 +198,7 @@ class TuningProgress:
         chosen: dict[str, TuningCandidate] = {}
         open_keys: dict[str, tuple[str, ...]] = {}
         edge_keys: dict[str, tuple[str, ...]] = {}
+        untried: dict[str, tuple[dict[str, float], ...]] = {}
         verdicts = {}
         metrics = {label: self._choose_metric(label) for label in grid.searches}
         for label, search in grid.searches.items():
@@ -224,6 +225,11 @@ class TuningProgress:
             edge_keys[label] = tuple(search.keys[k] for k in edge_axes)
             if not self._has_learned(label, groups[best]):
                 verdicts[label] = NOT_LEARNED
+                continue
+            is_bracketed = not open_axes and all(map(isfinite, scores[best]))
+            # A fixed grid has the spacing that the user asked for.
+            if is_bracketed and grid.request.budget is not None and (gaps := find_gaps(search.space, scores, best)):
+                untried[label] = tuple({search.keys[k]: value} for k, value in gaps)
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
         averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(
@@ -242,6 +248,7 @@ class TuningProgress:
             choices={label: candidate.values for label, candidate in chosen.items()},
             verdicts=verdicts,
             caveats=grid.caveats,
+            untried=untried,
         )
         return summary, {label: candidate.comparison_scenario for label, candidate in chosen.items()}
 
