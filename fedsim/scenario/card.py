@@ -127,7 +127,7 @@ class Card:
     """The columns of the main table: first the metric that ranks the entries, then metrics, rounds_to_target,
     bytes_sent or bytes_stored. The default is what the claims measure, in their order. bytes_stored is the state of
     the server and of all clients, also of those that never take part. If a rule forgets updates, it counts the most
-    that are kept at one time."""
+    that are kept at one time. It leaves out what only the probe stores."""
     oracles: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
     """The entries that are given what the others must estimate. They are marked, and cannot win."""
     intervals: Literal["separate", "simultaneous"] = field(default="separate", metadata=ADDED_LATER)
