@@ -102,7 +102,7 @@ class GridSearchResults:
     verdicts : by method, a verdict that does not follow from `open_keys`.
     caveats : sentences about the limits of this tuning, which every table repeats.
     edge_keys : by method, the open keys that have a side without any trial nearby.
-    untried : by bracketed method, the values next to its choice that the search stepped over.
+    untried : by bracketed method, the values next to its choice that the search did not try.
     """
 
     metric: str
@@ -312,9 +312,11 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
         verdict += f", at the edge of {', '.join(edges)}"
     caveats = tuning.caveats
     if label in tuning.untried:
-        verdict += ", with gaps"
-        values = ", ".join(map(format_settings, tuning.untried[label]))
-        caveats += (f"tuning skipped values next to its choice, which may be better ({values})",)
+        verdict += ", with untried values"
+        values = " or ".join(map(format_settings, tuning.untried[label]))
+        caveats += (
+            f"tuning may have missed a better setting: it did not try {values} with the other values as chosen",
+        )
     trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
     return Preparation(knows, tuning.selection_metric_text, verdict, trials, caveats)
 

@@ -284,8 +284,7 @@ def test_saved_verdicts_follow_from_the_saved_trials(name):
         line = {values[key] for values in tried if values | {key: chosen[key]} == chosen}
         if isinstance(chosen[key], str):
             return line == {values[key] for values in tried}
-        is_at_limit = key in ("strategy.beta", "strategy.strength") and chosen[key] == 1
-        return min(line) < chosen[key] and (chosen[key] < max(line) or is_at_limit)
+        return min(line) < chosen[key] < max(line)
 
     docs = Path(__file__).parents[2] / "docs"
     bracketed = []

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.analysis.tuning import rank_scores
-from fedsim.study.search.pattern import Axis, Space, find_edge_axes, find_gaps, find_open_axes, propose
+from fedsim.study.search.pattern import Axis, Space, find_edge_axes, find_open_axes, find_untried_steps, propose
 
 RATES = [Axis((1.0,)), Axis((1.0,))]
 
@@ -107,7 +107,7 @@ def test_only_neighbors_that_differ_in_one_key_bracket_it(missing):
 
 
 @pytest.mark.parametrize(
-    ("tried", "gaps"),
+    ("tried", "steps"),
     [
         ([(1, 0.5), (1, 2)], []),
         ([(1, 0.7), (1, 1.5)], []),
@@ -115,17 +115,17 @@ def test_only_neighbors_that_differ_in_one_key_bracket_it(missing):
         ([(1, 0.25), (1, 4), (2, 2), (2, 0.5)], [(1, 0.5), (1, 2)]),
     ],
 )
-def test_a_gap_is_a_fine_step_without_a_trial_that_differs_in_that_key_alone(tried, gaps):
+def test_a_fine_step_is_untried_without_a_trial_that_differs_in_that_key_alone(tried, steps):
     scores = {point: [0.5] for point in [(0.5, 1), (2, 1), *tried]} | {(1, 1): [0.6]}
     assert find_open_axes(Space(RATES), scores, (1, 1)) == []
-    assert find_gaps(Space(RATES), scores, (1, 1)) == gaps
+    assert find_untried_steps(Space(RATES), scores, (1, 1)) == steps
 
 
-def test_limits_invalid_values_and_choices_leave_no_gap():
+def test_limits_invalid_values_and_choices_leave_no_untried_step():
     axes = [Axis((1.0,), "number", high=1), Axis((0, 1, 2, 3), "choice")]
     scores = {(1, 1): [0.6], (0.25, 1): [0.5]}
-    assert find_gaps(Space(axes), scores, (1, 1)) == [(0, 0.5)]
-    assert find_gaps(Space(axes, lambda point: point[0] != 0.5), scores, (1, 1)) == []
+    assert find_untried_steps(Space(axes), scores, (1, 1)) == [(0, 0.5)]
+    assert find_untried_steps(Space(axes, lambda point: point[0] != 0.5), scores, (1, 1)) == []
 
 
 def test_a_choice_is_open_until_its_other_values_are_tried_at_the_chosen_rate():

@@ -63,21 +63,21 @@ def test_a_note_names_the_values_that_a_search_stepped_over_until_it_tries_them(
     assert list(coarse.tuning.untried["fedavg"]) == untried
     assert json.loads((tmp_path / "comparison.json").read_text())["tuning"]["untried"] == {"fedavg": untried}
     table = (tmp_path / "table.md").read_text()
-    assert "(client.lr=0.25, client.lr=1)" in table
-    assert "bracketed, with gaps" in table
+    assert "client.lr=0.25 or client.lr=1 " in table
+    assert "bracketed, with untried values" in table
     assert main(["table", str(tmp_path)]) == 0
-    assert "(client.lr=0.25, client.lr=1)" in " ".join(capsys.readouterr().out.split())
+    assert "client.lr=0.25 or client.lr=1 " in " ".join(capsys.readouterr().out.split())
 
     fine = tune_quadratic(tmp_path, {"budget": 5})
     assert fine.tuning.best_settings_by_method["fedavg"].values == {"client.lr": 1.0}
     assert fine.tuning.get_verdict("fedavg") == "bracketed"
     assert "untried" not in fine.as_json()["tuning"]
-    assert "skipped" not in (tmp_path / "table.md").read_text()
+    assert "not try" not in (tmp_path / "table.md").read_text()
 
 
 @pytest.mark.parametrize(
     ("tune", "verdict"), [({"grid": {"client.lr": [0.125, 0.5, 2.0]}}, "bracketed"), ({"budget": 2}, "budget spent")]
 )
-def test_a_fixed_grid_and_an_open_key_get_no_note_on_gaps(tmp_path, quick_studies, tune, verdict):
+def test_a_fixed_grid_and_an_open_key_get_no_note_on_untried_values(tmp_path, quick_studies, tune, verdict):
     study = tune_quadratic(tmp_path, tune)
     assert (study.tuning.get_verdict("fedavg"), study.tuning.untried) == (verdict, {})

@@ -226,18 +226,18 @@ def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
     return [k for k in range(len(best)) if k in edges or not is_closed(k)]
 
 
-def find_gaps(space: Space, scores: Scores, best: Point) -> list[tuple[int, float]]:
+def find_untried_steps(space: Space, scores: Scores, best: Point) -> list[tuple[int, float]]:
     """Return the axis and the value for each fine step from `best` that has no trial at or before its end.
 
-    >>> find_gaps(Space([Axis((1.0,))]), {(0.5,): [0.4], (1.0,): [0.6], (4.0,): [0.5]}, (1.0,))
+    >>> find_untried_steps(Space([Axis((1.0,))]), {(0.5,): [0.4], (1.0,): [0.6], (4.0,): [0.5]}, (1.0,))
     [(0, 2.0)]
     """
-    gaps = []
+    steps = []
     for k, factor in product(space.find_axes("rate", "number", "integer"), (1 / FINE, FINE)):
         point = space.move(best, {k: factor})
         if not any(_lies_between(other, best, point) for other in scores) and space.is_valid(point):
-            gaps.append((k, point[k]))
-    return gaps
+            steps.append((k, point[k]))
+    return steps
 
 
 def find_edge_axes(space: Space, scores: Scores, best: Point) -> list[int]:

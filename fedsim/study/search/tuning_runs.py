@@ -22,7 +22,7 @@ from fedsim.scenario import Scenario
 from fedsim.study.run_execution import PlannedRun
 from fedsim.study.search import race
 from fedsim.study.search.optimized_metric import choose_search_metric
-from fedsim.study.search.pattern import Point, find_edge_axes, find_gaps, find_open_axes, rank_points
+from fedsim.study.search.pattern import Point, find_edge_axes, find_open_axes, find_untried_steps, rank_points
 from fedsim.study.search.tuning import TuningCandidate, TuningGrid
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
@@ -228,8 +228,9 @@ class TuningProgress:
                 continue
             is_bracketed = not open_axes and all(map(isfinite, scores[best]))
             # A fixed grid has the spacing that the user asked for.
-            if is_bracketed and grid.request.budget is not None and (gaps := find_gaps(search.space, scores, best)):
-                untried[label] = tuple({search.keys[k]: value} for k, value in gaps)
+            is_search = grid.request.budget is not None
+            if is_bracketed and is_search and (steps := find_untried_steps(search.space, scores, best)):
+                untried[label] = tuple({search.keys[k]: value} for k, value in steps)
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
         averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(
