@@ -17,7 +17,7 @@ from unittest.mock import patch
 import fedsim
 from fedsim.engine.round.averaging import AverageModels
 from fedsim.engine.round.feature import RoundRecord
-from fedsim.study.reproduce import load_paper_reproduction_card
+from fedsim.study.cards.reproduce import load_paper_reproduction_card
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ from time import perf_counter
 
 import fedsim
 from benchmarks.report import publish, table
-from fedsim.study.reproduce import load_paper_reproduction_card
+from fedsim.study.cards.reproduce import load_paper_reproduction_card
 
 LARGE = {
     "name": "forgetting",

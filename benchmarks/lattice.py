@@ -21,7 +21,7 @@ from fedsim.core import Cohort
 from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import Scenario
-from fedsim.study.search.tuning import DEFAULT_VALIDATION
+from fedsim.study.tuning.planning import DEFAULT_VALIDATION
 
 
 class Stack:

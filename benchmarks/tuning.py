@@ -41,10 +41,10 @@ from fedsim.engine.round.features import list_features
 from fedsim.engine.round.pausable_training import drive_run_to_completion
 from fedsim.engine.run.open_backend import create_training_loop
 from fedsim.scenario import Scenario, from_dict
-from fedsim.study.run_execution import PlannedRun, compute_run_hash
-from fedsim.study.search.tuning import DEFAULT_VALIDATION, TUNING_SEED_OFFSET, build_tuning_grid
-from fedsim.study.search.tuning_options import RATES, HyperparameterTuningOptions
-from fedsim.study.search.tuning_runs import TuningProgress, run_searches
+from fedsim.study.execution.run_execution import PlannedRun, compute_run_hash
+from fedsim.study.tuning.planning import DEFAULT_VALIDATION, TUNING_SEED_OFFSET, build_tuning_grid
+from fedsim.study.tuning.tuning_options import RATES, HyperparameterTuningOptions
+from fedsim.study.tuning.tuning_runs import TuningProgress, run_searches
 from fedsim.system.signals import get_stop_signals
 
 BUDGET = 24

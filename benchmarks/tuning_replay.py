@@ -40,8 +40,8 @@ from benchmarks.report import publish, table
 from benchmarks.tuning import BUDGET, CLIENT_POWERS, COMMON, MLP, SCENARIOS
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.scenario import from_dict
-from fedsim.study.search import pattern, race
-from fedsim.study.search.pattern import Axis, Point, Space
+from fedsim.study.tuning.searches import pattern, race
+from fedsim.study.tuning.searches.pattern import Axis, Point, Space
 from fedsim.system.files import atomic_write
 
 RECORDS = Path(__file__).with_name("tuning_lattices.npz")

@@ -12,7 +12,7 @@ from rare_clients import AVERAGED, FLEET, SERIES, TASKS, Result
 from fedsim.analysis.render.markdown import escape_markdown, join_cells
 from fedsim.analysis.results.paired_statistics import PairedDifference
 from fedsim.analysis.views.cells import format_difference_with_interval
-from fedsim.study.reproduce import list_builtin_cards, read_card_section
+from fedsim.study.cards.reproduce import list_builtin_cards, read_card_section
 
 REPORTS = "../scenarios/cards/reports"
 """The folder of the reports, relative to `docs`."""

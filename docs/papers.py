@@ -50,7 +50,7 @@ from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.markdown import join_cells
 from fedsim.analysis.results.methods import assign_styles
 from fedsim.analysis.views.chart import AxisOptions, Line, Plot
-from fedsim.study.reproduce import list_builtin_cards
+from fedsim.study.cards.reproduce import list_builtin_cards
 from fedsim.system.json_records import format_json_records
 
 FOLDER = Path(__file__).parent

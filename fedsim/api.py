@@ -249,12 +249,12 @@ def compare(
         result.table["test_accuracy_difference"]
     """
     _reject_call_during_import()
-    from fedsim.study.compare import compare as run_all
-    from fedsim.study.compare import parse_target_metric_value
-    from fedsim.study.personalization_variants import add_personalization_variants
-    from fedsim.study.search.tuning_options import read_tuning_request
-    from fedsim.study.seeds import choose_seeds
-    from fedsim.study.strategy_lists import load_scenario_with_strategies
+    from fedsim.study.comparison.compare import compare as run_all
+    from fedsim.study.comparison.compare import parse_target_metric_value
+    from fedsim.study.comparison.personalization_variants import add_personalization_variants
+    from fedsim.study.comparison.seeds import choose_seeds
+    from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
+    from fedsim.study.tuning.tuning_options import read_tuning_request
 
     variants = strategies
     changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
@@ -324,10 +324,10 @@ def explain(
         print(fedsim.explain("scenarios/quickstart.yaml", ["fedavg", "fedvarp"]))
     """
     _reject_call_during_import()
-    from fedsim.study.explain import explain as run_all
-    from fedsim.study.search.tuning_options import read_tuning_request
-    from fedsim.study.seeds import choose_seeds
-    from fedsim.study.strategy_lists import load_scenario_with_strategies
+    from fedsim.study.comparison.explain import explain as run_all
+    from fedsim.study.comparison.seeds import choose_seeds
+    from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
+    from fedsim.study.tuning.tuning_options import read_tuning_request
 
     section, grid = _split_tuning(tune)
     scenario = load_scenario_with_strategies(source, strategies, [*section, *to_dotted_overrides(overrides)])
@@ -403,7 +403,7 @@ def sweep(
         result.table
     """
     _reject_call_during_import()
-    from fedsim.study.compare import parse_target_metric_value
+    from fedsim.study.comparison.compare import parse_target_metric_value
     from fedsim.study.sweep import sweep as run_all
 
     folder = None if out is None else os.fspath(out)
@@ -475,10 +475,10 @@ def phase(
         result.table.query("least")
     """
     _reject_call_during_import()
+    from fedsim.study.comparison.seeds import resolve_seeds
     from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
     from fedsim.study.phase_diagram_axes import build_phase_diagram_axis, parse_grid_size
-    from fedsim.study.seeds import resolve_seeds
 
     columns, rows = parse_grid_size(grid)
     x_axis = build_phase_diagram_axis("x", x, columns)

@@ -130,7 +130,7 @@ def cluster() -> Iterator[str]:
 @pytest.fixture(scope="session", autouse=True)
 def studies_use_the_shared_fork_server() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedsim.study.forking.ForkServer", get_shared_server)
+        patch.setattr("fedsim.study.execution.forking.ForkServer", get_shared_server)
         yield
 
 
@@ -143,13 +143,13 @@ def quick_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def studies_train_their_own_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a study from copying another's runs. Tests that compare two ways to train would otherwise always pass."""
-    monkeypatch.setattr("fedsim.study.copied_runs._find_candidates", lambda *_: ())
+    monkeypatch.setattr("fedsim.study.execution.copied_runs._find_candidates", lambda *_: ())
 
 
 @pytest.fixture
 def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run one-process sweeps in this process, and draw no figures. Both would take longer than the small runs."""
-    from fedsim.study.runner import StudyRunner
+    from fedsim.study.execution.runner import StudyRunner
 
     monkeypatch.setattr("fedsim.study.sweep.StudyRunner", lambda *options, **_: StudyRunner(*options))
     monkeypatch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")

@@ -13,7 +13,7 @@ from typing import Any
 
 from fedsim.backends.processes.fork_server import COMMANDS_MODULE, HOST_MAIN_FUNCTION, ForkServer
 from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
-from fedsim.study.forking import PRELOAD_MODULE
+from fedsim.study.execution.forking import PRELOAD_MODULE
 from fedsim.system.signals import EXIT_CODES
 
 PRELOADED = (

@@ -5,7 +5,7 @@ import os
 import psutil
 
 from benchmarks.victims import until
-from fedsim.study import forking
+from fedsim.study.execution import forking
 
 
 def study_workers() -> list[psutil.Process]:

@@ -1,1 +1,1 @@
-"""Studies, which consist of many runs (compare, sweep, phase, reproduce), and tools to plan, profile and verify."""
+"""Studies, which consist of many runs: comparisons, cards, sweeps and phase diagrams."""

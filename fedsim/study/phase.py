@@ -44,21 +44,21 @@ from fedsim.store.run_folders import read_row
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.study.compared_methods import name_rules
-from fedsim.study.phase_diagram_axes import restore_fractional_axis_values
-from fedsim.study.run_execution import (
-    JobsByIndex,
-    PlannedRun,
-    compute_run_hash,
-    lock_study_folder,
-)
-from fedsim.study.runner import StudyRunner
-from fedsim.study.strategy_lists import (
+from fedsim.study.comparison.compared_methods import name_rules
+from fedsim.study.comparison.strategy_lists import (
     StrategySpecs,
     get_compared_methods_by_label,
     load_scenario_with_strategies,
     replace_strategy,
 )
+from fedsim.study.execution.run_execution import (
+    JobsByIndex,
+    PlannedRun,
+    compute_run_hash,
+    lock_study_folder,
+)
+from fedsim.study.execution.runner import StudyRunner
+from fedsim.study.phase_diagram_axes import restore_fractional_axis_values
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 DEFAULT_STRATEGIES = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"

@@ -32,17 +32,17 @@ from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.paper_names import find_method_parts, format_method_name
 from fedsim.scenario.raw_scenario import Overrides
-from fedsim.study.client_weights import note_equal_client_weights
-from fedsim.study.compare import get_stop_target
-from fedsim.study.run_execution import (
+from fedsim.study.comparison.client_weights import note_equal_client_weights
+from fedsim.study.comparison.compare import get_stop_target
+from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
+from fedsim.study.execution.run_execution import (
     JobsByIndex,
     PlannedRun,
     lock_study_folder,
 )
-from fedsim.study.runner import StudyRunner
-from fedsim.study.search.optimized_metric import check_ranked_metric, warn_if_not_measured
-from fedsim.study.search.trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
-from fedsim.study.strategy_lists import load_scenario_with_strategies
+from fedsim.study.execution.runner import StudyRunner
+from fedsim.study.sweep_trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
+from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_not_measured
 from fedsim.system.files import atomic_write
 from fedsim.system.signals import StopSignals, get_stop_signals
 

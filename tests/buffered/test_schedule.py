@@ -15,7 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.participation.buffered import simulated_schedule
 from fedsim.participation.buffered.arrival_schedule import hash_arrival_schedule
-from fedsim.study.resource_estimates import estimate_run_resources
+from fedsim.study.inspection.resource_estimates import estimate_run_resources
 
 LOGNORMAL = {"steps_per_s": {"law": "lognormal", "median": 1, "sigma": 1}, "jitter": 0.3}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fedsim.cli import main
-from fedsim.study.conformance import ConformanceCheckOutcome, ConformanceReport
+from fedsim.study.inspection.plugin_checks.conformance import ConformanceCheckOutcome, ConformanceReport
 
 
 @pytest.mark.parametrize("width", [60, 80])
@@ -12,7 +12,9 @@ def test_output_fits_the_terminal_and_is_complete(monkeypatch, capsys, width):
         ConformanceCheckOutcome("linear", "tested " * 30, "fails", "seen " * 50),
         ConformanceCheckOutcome("exact", "", "does not apply", ""),
     )
-    monkeypatch.setattr("fedsim.study.conformance.check", lambda name: ConformanceReport(name, "rule", rows))
+    monkeypatch.setattr(
+        "fedsim.study.inspection.plugin_checks.conformance.check", lambda name: ConformanceReport(name, "rule", rows)
+    )
     monkeypatch.setenv("COLUMNS", str(width))
     assert main(["check", "fedavg"]) == 1
     output = capsys.readouterr().out

@@ -10,8 +10,8 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.scenario import load
-from fedsim.study import study_estimates
-from fedsim.study.resource_estimates import TrialRunTimings
+from fedsim.study.inspection import study_estimates
+from fedsim.study.inspection.resource_estimates import TrialRunTimings
 
 BASE = "name: x\nrounds: 2\ndata: {dataset: digits, clients: 4}\nmodel: linear\nengine: serial\n"
 QUICKLY = ("--parallel", "1", "--out", "study")
@@ -114,6 +114,6 @@ def test_plan_counts_all_runs_of_each_study(call):
 @pytest.mark.parametrize("measured", [1, 24])
 def test_plan_adds_up_the_times_of_unequal_runs(call, monkeypatch, measured):
     timings = TrialRunTimings(rounds=5, startup_s=9, round_s=1, fastest_s=1, slowest_s=1, evaluate_s=0, probe_s=0)
-    monkeypatch.setattr("fedsim.study.resource_estimates.time_trial_rounds", lambda *_: timings)
+    monkeypatch.setattr("fedsim.study.inspection.resource_estimates.time_trial_rounds", lambda *_: timings)
     monkeypatch.setattr(study_estimates, "MAX_MEASURED", measured)
     assert " 36 s " in call("plan", "compare: [fedavg, {name: long, rounds: 10}]\nseeds: 3")

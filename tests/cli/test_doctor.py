@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from fedsim.cli import main
-from fedsim.study.doctor import examination, processes, sites, trials
-from fedsim.study.doctor.machine import Machine
-from fedsim.study.doctor.report import Outcome, Report
-from fedsim.study.doctor.trials import Trained
+from fedsim.study.inspection.doctor import examination, processes, sites, trials
+from fedsim.study.inspection.doctor.machine import Machine
+from fedsim.study.inspection.doctor.report import Outcome, Report
+from fedsim.study.inspection.doctor.trials import Trained
 
 
 @pytest.mark.slow

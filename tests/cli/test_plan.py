@@ -7,8 +7,8 @@ import pytest
 from fedsim.cli import main
 from fedsim.core import CapacityError
 from fedsim.scenario import load
-from fedsim.study import resource_estimates as planning
-from fedsim.study.resource_estimates import estimate_run_resources
+from fedsim.study.inspection import resource_estimates as planning
+from fedsim.study.inspection.resource_estimates import estimate_run_resources
 
 BASE = """
 rounds: 200

@@ -22,7 +22,7 @@ from fedsim.data.sources import get_catalog as sources
 from fedsim.participation.buffered.config import RoundServer
 from fedsim.scenario import from_dict
 from fedsim.study.cards.provenance import hash_protocol
-from fedsim.study.reproduce import (
+from fedsim.study.cards.reproduce import (
     hash_data_by_seed,
     list_builtin_cards,
     load_paper_reproduction_card,

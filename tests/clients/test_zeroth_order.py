@@ -15,8 +15,8 @@ from fedsim.core import ScenarioError
 from fedsim.core.run_files import SCALARS
 from fedsim.engine.experiment.build_from_scenario import build_experiment
 from fedsim.scenario import from_dict
-from fedsim.study.conformance import check
-from fedsim.study.zeroth_order_replay import replay
+from fedsim.study.inspection.plugin_checks.conformance import check
+from fedsim.study.inspection.zeroth_order_replay import replay
 from tests.clients.fakes import full_except
 from tests.models.own import Normalised
 

@@ -61,7 +61,7 @@ with session.open_ray_session(sys.argv[1], 1):
 OPEN_STUDY = """
 import sys
 from fedsim.scenario import RayEngine
-from fedsim.study.cluster.pool import open_pool
+from fedsim.study.execution.cluster.pool import open_pool
 with open_pool(RayEngine(address=sys.argv[1], device="auto"), print) as pool:
     print(pool.device, pool.wait_for_capacity(1))
 """

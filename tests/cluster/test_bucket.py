@@ -21,7 +21,7 @@ from fedsim.cli import main
 from fedsim.core import DiskError, NoCheckpointError, ScenarioError
 from fedsim.metrics.summary import read_summary
 from fedsim.run_folder.formats.rounds import read_rows
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from fedsim.system.remote_checkpoint_folder import (
     CHECK_ACCESS,
     RemoteCheckpointFolder,

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from fedsim.core import CapacityError
-from fedsim.study.doctor import sites
-from fedsim.study.doctor.machine import Machine
-from fedsim.study.doctor.trials import TRIALS, Trained
+from fedsim.study.inspection.doctor import sites
+from fedsim.study.inspection.doctor.machine import Machine
+from fedsim.study.inspection.doctor.trials import TRIALS, Trained
 
 pytestmark = [pytest.mark.cluster, pytest.mark.ray, pytest.mark.slow, pytest.mark.needs("g++")]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.backends.ray import session
-from fedsim.study.run_execution import SHUTDOWN_TIMEOUT_S
+from fedsim.study.execution.run_execution import SHUTDOWN_TIMEOUT_S
 from tests.cluster.test_recipes import recipe
 
 SLOW_DISK = """

@@ -19,7 +19,7 @@ from fedsim.core import CapacityError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run import memory_capacity
 from fedsim.scenario import from_dict
-from fedsim.study.resource_estimates import estimate_run_resources
+from fedsim.study.inspection.resource_estimates import estimate_run_resources
 from fedsim.system import process_resources
 
 GB = 10**9

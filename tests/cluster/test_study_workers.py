@@ -21,9 +21,9 @@ from fedsim.core.errors import DiskError
 from fedsim.metrics.summary import read_summary
 from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.scenario import RayEngine
-from fedsim.study.cluster import dispatch, pool
+from fedsim.study.execution.cluster import dispatch, pool
+from fedsim.study.inspection.verify import verify
 from fedsim.study.sweep import sweep
-from fedsim.study.verify import verify
 from tests.cluster.lab import wait_until
 from tests.conftest import quick_studies
 

@@ -128,7 +128,7 @@ def test_one_line_says_that_clients_of_different_sizes_count_equally(scenario, k
 )
 @pytest.mark.slow
 def test_a_study_says_once_that_clients_count_equally(command, keys, count, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("fedsim.study.compare.write_comparison_files", lambda _: None)
+    monkeypatch.setattr("fedsim.study.comparison.compare.write_comparison_files", lambda _: None)
     (tmp_path / "case.yaml").write_text(yaml.safe_dump(UNEQUAL | keys | {"rounds": 1}))
     assert main([*command, str(tmp_path / "case.yaml"), "--parallel", "1", "--out", str(tmp_path / "study")]) == 0
     assert capsys.readouterr().err.count("McMahan") == count

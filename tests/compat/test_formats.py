@@ -129,7 +129,7 @@ NEXT_RELEASE = """
 import fedsim
 from fedsim.core import Cohort
 from fedsim.scenario import load
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 assert Cohort.__module__ == "fedsim.core.moved" and load("sweep.yaml").client.new_key == 1
 for out in (None, "runs/current"):

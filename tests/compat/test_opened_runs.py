@@ -6,7 +6,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.frames import read_rounds_csv
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.compat.test_stored_runs import VERSIONS
 from tests.compat.write_files import MORE_ROUNDS
 from tests.research.conftest import snapshot

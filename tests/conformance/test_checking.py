@@ -23,7 +23,7 @@ from fedsim.strategies import get_catalog
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.conformance import check, describe_check
+from fedsim.study.inspection.plugin_checks.conformance import check, describe_check
 from tests.strategies.cases import mark_full_except
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data import get_catalog
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.data import misread_files
 
 # Computed with release 0.3 (commit 63b09cf4)

@@ -20,7 +20,7 @@ from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.scenario import from_dict
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 SCENARIO = {
     "name": "table",

@@ -15,7 +15,7 @@ from fedsim.scenario import expand_sweep, load
 from fedsim.scenario.checks.consistency import MAX_CLIENTS
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.yaml_reader import MAX_DEPTH
-from fedsim.study.seeds import MAX_SEEDS
+from fedsim.study.comparison.seeds import MAX_SEEDS
 
 PAGE = (Path(__file__).parents[2] / "docs" / "limitations.md").read_text()
 BASE = """name: a

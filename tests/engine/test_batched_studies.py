@@ -18,8 +18,8 @@ from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
-from fedsim.study.compare import compare
-from fedsim.study.lanes import RunBatchingPlan, compute_batch_compatibility_key, group_runs_for_batching
+from fedsim.study.comparison.compare import compare
+from fedsim.study.execution.lanes import RunBatchingPlan, compute_batch_compatibility_key, group_runs_for_batching
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.study_workers import kill_study_workers
@@ -197,7 +197,7 @@ def test_runs_beyond_memory_budget_wait_for_earlier_runs(tmp_path: Path, monkeyp
     scenario = from_dict(SCENARIO | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
     compare(scenario, seeds=3, out=tmp_path / "at once", parallel=1)
     monkeypatch.setattr(Node, "begin_task", counted)
-    monkeypatch.setattr("fedsim.study.lanes.MEMORY_BUDGET_BYTES", 12 << 20)  # a run holds some 8 MB
+    monkeypatch.setattr("fedsim.study.execution.lanes.MEMORY_BUDGET_BYTES", 12 << 20)  # a run holds some 8 MB
     gc.disable()
     try:
         compare(scenario, seeds=3, out=tmp_path / "in turn", parallel=1)
@@ -214,7 +214,7 @@ def test_only_heavy_studies_use_several_processes(
     def enough(message: str) -> None:
         raise LookupError(message)
 
-    monkeypatch.setattr("fedsim.study.workers.count_usable_cores", lambda: 2)
+    monkeypatch.setattr("fedsim.study.execution.workers.count_usable_cores", lambda: 2)
     scenario = from_dict(SCENARIO | {"compare": RULES[:2], "client": {"local_steps": steps}})
     with pytest.raises(LookupError, match=pattern):
         compare(scenario, seeds=2, out=tmp_path / "study", on_progress=enough)

@@ -21,8 +21,8 @@ from fedsim.core import ScenarioError
 from fedsim.data.quadratic import Quadratic
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedstale import FedStale
-from fedsim.study.compare import compare
-from fedsim.study.strategy_lists import (
+from fedsim.study.comparison.compare import compare
+from fedsim.study.comparison.strategy_lists import (
     build_strategy_label,
     get_compared_methods_by_label,
     load_scenario_with_strategies,

@@ -14,7 +14,7 @@ from fedsim.clients.kernels.convnets import convolution
 from fedsim.core.behaviors import KERNELS_OF_0_3
 from fedsim.engine.run import outputs
 from fedsim.run_folder.metadata import write_run_metadata
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 NETS = Path(__file__).parents[1] / "clients" / "conv_nets.py"
 GOSSIP = {"name": "gossip", "topology": {"kind": "ring"}}

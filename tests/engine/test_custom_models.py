@@ -31,7 +31,7 @@ from fedsim.models.mlp import Mlp
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import build_model
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.engine.matrix import full_except
 from tests.models.own import Layers, LowRank, Normalised
 

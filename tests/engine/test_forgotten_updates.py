@@ -13,7 +13,7 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.memory_capacity import estimate_client_state_size
 from fedsim.plugins.errors import PluginError
 from fedsim.scenario import from_dict
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 COHORTS = [[0, 1], [2, 3], [4, 5], [], [0, 6], [5, 7], [1, 6], [3]]
 SCENARIO = {

@@ -22,7 +22,7 @@ from fedsim.engine.run.run import execute_run
 from fedsim.metrics import Notice
 from fedsim.metrics.sinks.base import Sink
 from fedsim.scenario import from_dict
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 pytestmark = pytest.mark.slow
 

@@ -22,9 +22,9 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import from_dict, hash_input_files, scenario_hash
-from fedsim.study.compare import compare
+from fedsim.study.comparison.compare import compare
+from fedsim.study.inspection.verify import verify
 from fedsim.study.sweep import sweep
-from fedsim.study.verify import verify
 from fedsim.system.signals import Stopped
 from tests.engine.matrix import full_except
 

@@ -16,7 +16,7 @@ from fedsim.engine.run import auto_engine
 from fedsim.engine.run.auto_engine import choose_engine, estimate_training_seconds
 from fedsim.engine.run.run import resume
 from fedsim.scenario import AutoEngine, RayEngine
-from fedsim.study.run_execution import PlannedRun
+from fedsim.study.execution.run_execution import PlannedRun
 
 SCENARIO: dict[str, Any] = {
     "name": "processes",

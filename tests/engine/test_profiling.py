@@ -9,8 +9,8 @@ import pytest
 
 from fedsim.api import read
 from fedsim.cli import main
-from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES, RunTimeProfile, profile_run
-from fedsim.study.profiling.timeline import build_timeline_bars
+from fedsim.study.inspection.profiling.profile import PHASE_DESCRIPTIONS, PHASES, RunTimeProfile, profile_run
+from fedsim.study.inspection.profiling.timeline import build_timeline_bars
 
 SCENARIO: dict[str, Any] = {
     "name": "profiled",

@@ -18,7 +18,7 @@ from fedsim.cli import main
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.engine.checkpoint.storage import write_checkpoint
 from fedsim.engine.run.run import execute_run, resume
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 from tests.engine.matrix import full_except
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, notices, undisturbed

@@ -31,9 +31,9 @@ from fedsim.engine.run.session import RunSession
 from fedsim.metrics.summary import read_summary
 from fedsim.run_folder import writer
 from fedsim.scenario import from_dict
-from fedsim.study import batched_runs
-from fedsim.study.lanes import execute_runs_in_shared_batches
-from fedsim.study.run_execution import SequentialScenarioRunner
+from fedsim.study.execution import batched_runs
+from fedsim.study.execution.lanes import execute_runs_in_shared_batches
+from fedsim.study.execution.run_execution import SequentialScenarioRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.engine.matrix import full_except
 

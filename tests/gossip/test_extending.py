@@ -10,7 +10,7 @@ from fedsim.core import ScenarioError
 from fedsim.plugins.errors import PluginError
 from fedsim.scenario import from_dict
 from fedsim.scenario.checks.warnings import find_warnings
-from fedsim.study.conformance import check
+from fedsim.study.inspection.plugin_checks.conformance import check
 from tests.combinations.cases import Result, change
 from tests.gossip import functions
 from tests.gossip.test_bias import CORNERS

@@ -17,7 +17,7 @@ from fedsim.graphs.graph import Graph, Topology, from_networkx
 from fedsim.scenario import expand_sweep
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.peers.mixing_matrix import SparseMixingMatrix, build_mixing_matrix, compute_spectral_gap
-from fedsim.study.strategy_lists import build_strategy_label
+from fedsim.study.comparison.strategy_lists import build_strategy_label
 
 UNDIRECTED: dict[str, tuple[Topology, int]] = {
     "ring": (kinds.Ring(), 9),

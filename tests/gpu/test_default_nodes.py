@@ -15,11 +15,11 @@ from fedsim.core.behaviors import FORMATS
 from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.scenario import from_dict, load, override, scenario_hash
-from fedsim.study import workers
 from fedsim.study.cards.provenance import hash_protocol
-from fedsim.study.run_execution import PlannedRun
-from fedsim.study.strategy_lists import replace_strategy
-from fedsim.study.verify import verify
+from fedsim.study.comparison.strategy_lists import replace_strategy
+from fedsim.study.execution import workers
+from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.study.inspection.verify import verify
 from tests.gpu.scenarios import run, scenario
 from tests.gpu.test_residency import last_round
 

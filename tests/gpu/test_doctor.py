@@ -11,9 +11,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from fedsim.cli import main
 from fedsim.clients.kernels.step_hooks.models import ModuleModel
-from fedsim.study.doctor import machine, sites, trials
-from fedsim.study.doctor.models import is_dropout_right
-from fedsim.study.doctor.speed import Speed
+from fedsim.study.inspection.doctor import machine, sites, trials
+from fedsim.study.inspection.doctor.models import is_dropout_right
+from fedsim.study.inspection.doctor.speed import Speed
 
 PRODUCTS = ("mm", "bmm", "addmm", "baddbmm", "baddbmm_", "convolution")
 

@@ -10,7 +10,7 @@ import yaml
 import fedsim
 from fedsim.cli import main
 from fedsim.core import CapacityError, ScenarioError
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import BASE, own, parameters, ref, run, scenario
 

@@ -13,7 +13,7 @@ from fedsim.clients.gossip.arithmetic import Arithmetic, GpuArithmetic
 from fedsim.core.behaviors import FORMATS
 from fedsim.core.run_files import METADATA_FILE
 from fedsim.strategies.peers.model_averaging import ModelAveragingInputs, ParameterTensorSlices
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.clients.fakes import full_except
 from tests.gossip.test_rare import ref
 from tests.gpu import simulated_cuda

@@ -8,9 +8,9 @@ import pytest
 
 import fedsim
 from fedsim.scenario import from_dict
-from fedsim.study import workers
-from fedsim.study.lanes import group_runs_for_batching
-from fedsim.study.run_execution import PlannedRun
+from fedsim.study.execution import workers
+from fedsim.study.execution.lanes import group_runs_for_batching
+from fedsim.study.execution.run_execution import PlannedRun
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import parameters, run, scenario
 

@@ -11,7 +11,7 @@ from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.errors import InputsChangedError
 from fedsim.models.pretrained.files import _download_from_hub
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.compat.test_stored_runs import ROUNDING
 from tests.models.write_old_runs import ARCHIVE, SNAPSHOT
 

@@ -19,7 +19,7 @@ from fedsim.participation.modulations.staircase import Staircase
 from fedsim.participation.processes.walk import STEPS_PER_BLOCK, RandomWalkTransitions, Walk
 from fedsim.scenario import from_dict
 from fedsim.server import multi_round_execution
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 CHORD = ((0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2))
 GRAPH = EdgeList(pairs=CHORD).draw(EnvironmentInfo(0, 5), 0)

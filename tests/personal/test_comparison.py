@@ -15,8 +15,8 @@ from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS, build_client_panel
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.registry import get_display_name
-from fedsim.study.personalization_variants import add_personalization_variants
-from fedsim.study.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
+from fedsim.study.comparison.personalization_variants import add_personalization_variants
+from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
 
 SCENARIO = {
     "name": "case",

@@ -11,7 +11,7 @@ from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.reference import load_plugin_from_reference
-from fedsim.study.conformance import check
+from fedsim.study.inspection.plugin_checks.conformance import check
 
 FOLDER = Path(__file__).parents[2] / "examples" / "my_strategy"
 

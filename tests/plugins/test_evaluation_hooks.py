@@ -8,7 +8,7 @@ from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.plugins.errors import PluginError
 from fedsim.scenario import hash_input_files, scenario_hash
-from fedsim.study.run_execution import compute_run_hash
+from fedsim.study.execution.run_execution import compute_run_hash
 
 HOOKS = """
 import numpy as np

@@ -22,7 +22,7 @@ from fedsim.core import (
 )
 from fedsim.plugins.errors import PluginError
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.conformance import check
+from fedsim.study.inspection.plugin_checks.conformance import check
 from tests.combinations.features import plugin
 
 BASE = {

@@ -15,7 +15,7 @@ from fedsim.api import read
 from fedsim.core import EnvironmentInfo, LinearSum, Rule, ScenarioError
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.errors import PluginError
-from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner, find_finished_run
+from fedsim.study.execution.run_execution import PlannedRun, SequentialScenarioRunner, find_finished_run
 from fedsim.system.signals import get_stop_signals
 
 BASE = {

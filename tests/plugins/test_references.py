@@ -21,7 +21,7 @@ from fedsim.metrics.summary import read_summary
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.reference import load_plugin_from_reference
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from fedsim.participation import schedule_hash
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.schedule import CohortListReplayProcess
 from fedsim.store.run_folders import read_run_record
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.combinations.cases import Result, change
 from tests.research.conftest import BASE, snapshot
 from tests.selection.conftest import PLUGINS, SelectedRun

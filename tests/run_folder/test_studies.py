@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.store import schema
-from fedsim.study.copied_runs import _find_candidates
+from fedsim.study.execution.copied_runs import _find_candidates
 from tests.metrics.test_run_record import SCENARIO
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
@@ -53,7 +53,7 @@ def test_a_study_counts_the_runs_of_its_current_input_and_those_whose_folder_is_
 
 
 def test_a_study_copies_a_run_only_if_a_function_returns_the_same_arrays(monkeypatch):
-    monkeypatch.setattr("fedsim.study.copied_runs._find_candidates", _find_candidates)
+    monkeypatch.setattr("fedsim.study.execution.copied_runs._find_candidates", _find_candidates)
     Path("data.py").write_text("import numpy as np\n\ndef load(path: str):\n    return dict(np.load(path))\n")
     for name, seed, is_copied in (("first", 0, False), ("other", 1, False), ("same", 0, True)):
         summaries = compare(write_data(seed, "./data.py:load"), f"runs/{name}")

@@ -23,8 +23,8 @@ from fedsim.scenario import (
     override,
     scenario_hash,
 )
-from fedsim.study.compare import plan_comparison
-from fedsim.study.search.tuning_options import read_tuning_request
+from fedsim.study.comparison.compare import plan_comparison
+from fedsim.study.tuning.tuning_options import read_tuning_request
 
 BASE = {"name": "x", "rounds": 8, "data": {"dataset": "digits", "clients": 6}, "model": "linear"}
 SCHEDULED = BASE | {"client": {"schedule": {"kind": "cosine", "rounds": "${rounds}"}}}

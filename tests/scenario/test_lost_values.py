@@ -13,8 +13,8 @@ import pytest
 
 from fedsim.scenario import apply_quick_overrides, expand_sweep, find_warnings, from_dict, override, to_mapping
 from fedsim.scenario.lost_values import find_lost_values, list_expected_losses
-from fedsim.study.compare import plan_comparison
-from fedsim.study.search.tuning_options import read_tuning_request
+from fedsim.study.comparison.compare import plan_comparison
+from fedsim.study.tuning.tuning_options import read_tuning_request
 
 BASE = {
     "name": "x",

@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.scenario import dump, expand_sweep, from_dict, get_value_sources, json_schema, load, scenario_hash
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
+from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
 
 BASE: dict[str, Any] = {"name": "x", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
 SECTIONS = [

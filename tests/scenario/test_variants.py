@@ -11,8 +11,8 @@ from jsonschema import Draft7Validator
 from fedsim.analysis.publish import table
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, json_schema, load, override, to_mapping
-from fedsim.study.compare import compare
-from fedsim.study.strategy_lists import (
+from fedsim.study.comparison.compare import compare
+from fedsim.study.comparison.strategy_lists import (
     append_scenario_variants,
     get_compared_methods_by_label,
     load_scenario_with_strategies,

@@ -8,8 +8,8 @@ import pytest
 import fedsim
 from fedsim.core import EnvironmentInfo, FedsimError, ScenarioError
 from fedsim.participation.processes.bernoulli import Bernoulli
-from fedsim.study.conformance import check
-from fedsim.study.verify import verify
+from fedsim.study.inspection.plugin_checks.conformance import check
+from fedsim.study.inspection.verify import verify
 from tests import commands
 from tests.combinations.cases import change
 from tests.docs.test_guides import NAMED_FILE, ROOT

@@ -10,7 +10,7 @@ from fedsim.core.behaviors import FORMATS
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
-from fedsim.study.verify import verify
+from fedsim.study.inspection.verify import verify
 from tests.sequences.helpers import build, counting, npz, own, scenario
 
 OLD = FORMATS["0.7"]

@@ -7,7 +7,7 @@ from sklearn.datasets import load_breast_cancer, load_digits
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.reading.series_doubts import Overlap, find_overlap
-from fedsim.study.search.held_out import SplitFixer
+from fedsim.study.tuning.held_out import SplitFixer
 from tests.sequences.helpers import final, npz, scenario, train, warnings_of, windows
 
 BY_TIME = {"split_by": "time", "gap": 3, "test_per_client": 0.1}

@@ -15,7 +15,7 @@ from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import METRICS, register
 from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.scenario import from_dict, scenario_hash
-from fedsim.study import copied_runs
+from fedsim.study.execution import copied_runs
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 

@@ -17,10 +17,10 @@ from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, scenario_hash
 from fedsim.strategies.fedstale import FedStale
-from fedsim.study.compare import plan_comparison
-from fedsim.study.reproduce import reproduce
-from fedsim.study.search.tuning_options import read_tuning_request
-from fedsim.study.strategy_lists import load_scenario_with_strategies
+from fedsim.study.cards.reproduce import reproduce
+from fedsim.study.comparison.compare import plan_comparison
+from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
+from fedsim.study.tuning.tuning_options import read_tuning_request
 
 STUDY = """\
 name: tiny
@@ -67,8 +67,8 @@ def searched(tmp_path_factory):
 @pytest.fixture
 def study(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fedsim.study.compare.write_comparison_files", lambda *_: None)
-    monkeypatch.setattr("fedsim.study.reproduce.write_paper_reproduction_files", lambda *_: None)
+    monkeypatch.setattr("fedsim.study.comparison.compare.write_comparison_files", lambda *_: None)
+    monkeypatch.setattr("fedsim.study.cards.reproduce.write_paper_reproduction_files", lambda *_: None)
     return write_study(tmp_path)
 
 

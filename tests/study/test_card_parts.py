@@ -17,7 +17,7 @@ from fedsim.analysis.views.table import Table
 from fedsim.cli import main
 from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress
-from fedsim.study.reproduce import load_paper_reproduction_card, plan_card, reproduce
+from fedsim.study.cards.reproduce import load_paper_reproduction_card, plan_card, reproduce
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +82,7 @@ def whole(tmp_path_factory):
     (folder / "mine.py").write_text(RULES)
     write_data(folder / "data.npz")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fedsim.study.reproduce.write_results", lambda *_: None)
+        patch.setattr("fedsim.study.cards.reproduce.write_results", lambda *_: None)
         patch.setattr("fedsim.analysis.cards.result.PaperReproductionResult.panels", [])
         out = tmp_path_factory.mktemp("runs") / "out"
         yield folder, reproduce(str(folder / "tiny.yaml"), out=out, record=folder / "results/tiny.jsonl", parallel=1)

@@ -16,7 +16,7 @@ from fedsim.data.fetched.shakespeare import Shakespeare
 from fedsim.data.reading.shakespeare_roles import split_complete_works
 from fedsim.data.reading.token_windows import LEAF_ALPHABET
 from fedsim.scenario import from_dict
-from fedsim.study.reproduce import list_builtin_cards, load_paper_reproduction_card, reproduce
+from fedsim.study.cards.reproduce import list_builtin_cards, load_paper_reproduction_card, reproduce
 from tests.data.stand_ins import write_complete_works
 
 WORKS = """\

@@ -17,8 +17,8 @@ import fedsim
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
-from fedsim.study.cluster import dispatch, pool
-from fedsim.study.run_execution import PlannedRun
+from fedsim.study.execution.cluster import dispatch, pool
+from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, get_stop_signals
 

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from fedsim.study.cluster.connection import connected_to_cluster, disconnect_from_ray, keep_ray_session_open
+from fedsim.study.execution.cluster.connection import connected_to_cluster, disconnect_from_ray, keep_ray_session_open
 
 
 class Log(list):

@@ -3,7 +3,7 @@
 import pytest
 
 from fedsim.scenario import load
-from fedsim.study.compare import _hash_sections_that_must_match
+from fedsim.study.comparison.compare import _hash_sections_that_must_match
 
 SCENARIO = """\
 name: adapters

@@ -31,7 +31,7 @@ SCHEDULES = ["actual", "shuffled_rounds", "shuffled_clients", "full"]
 
 @pytest.fixture
 def explain(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.study.explain.write_explanation_files", lambda explanation: None)
+    monkeypatch.setattr("fedsim.study.comparison.explain.write_explanation_files", lambda explanation: None)
     return lambda changes, seeds=1, **options: fedsim.explain(
         TOY | changes, seeds=seeds, out=tmp_path / "out", parallel=1, **options
     )
@@ -142,7 +142,7 @@ def test_tuned_settings_held_out_clients_and_the_split_stay_as_in_a_comparison(e
 def test_the_command_writes_its_files_survives_divergence_and_reuses_runs(explain, tmp_path, monkeypatch, capsys):
     changes = {"compare": ["fedavg", {"name": "wild", "client": {"lr": 1e30}}], "across": {"rounds": [5, 6]}}
     first = explain(changes)
-    monkeypatch.setattr("fedsim.study.explain.write_explanation_files", write_explanation_files)
+    monkeypatch.setattr("fedsim.study.comparison.explain.write_explanation_files", write_explanation_files)
     (tmp_path / "s.yaml").write_text(json.dumps(TOY | changes))
     code = main(["explain", str(tmp_path / "s.yaml"), "--seeds", "1", "--parallel", "1", "--out", str(first.folder)])
     assert code == first.exit_code != 0

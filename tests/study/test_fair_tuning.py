@@ -12,8 +12,8 @@ import fedsim
 from fedsim.analysis.views.comparison import build_answer, build_paper_table
 from fedsim.data.fetched import tables
 from fedsim.scenario import from_dict, scenario_hash, to_mapping
-from fedsim.study.compare import plan_comparison
-from fedsim.study.search.tuning_options import read_tuning_request
+from fedsim.study.comparison.compare import plan_comparison
+from fedsim.study.tuning.tuning_options import read_tuning_request
 from tests.data.test_hub import hub  # noqa: F401
 
 pytestmark = pytest.mark.slow
@@ -80,7 +80,7 @@ def files(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def in_folder(files, monkeypatch):
     monkeypatch.chdir(files)
-    monkeypatch.setattr("fedsim.study.compare.write_comparison_files", lambda *_: None)
+    monkeypatch.setattr("fedsim.study.comparison.compare.write_comparison_files", lambda *_: None)
 
 
 def plan(**changes):

@@ -11,9 +11,9 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path, using_transferred_files
 from fedsim.data.sources import get_catalog
 from fedsim.scenario import from_dict, scenario_hash
-from fedsim.study.cluster.file_transfer import InputFileUploader, download_inputs, open_temporary_work_folder
-from fedsim.study.cluster.returned_runs import build_worker_scenario, check_sinks
-from fedsim.study.run_execution import ExecutableRun, PlannedRun, compute_run_hash
+from fedsim.study.execution.cluster.file_transfer import InputFileUploader, download_inputs, open_temporary_work_folder
+from fedsim.study.execution.cluster.returned_runs import build_worker_scenario, check_sinks
+from fedsim.study.execution.run_execution import ExecutableRun, PlannedRun, compute_run_hash
 
 SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
 ON_GPUS = {"engine": {"kind": "ray", "address": "auto", "gpus_per_host": 0.5}}
@@ -58,7 +58,7 @@ def test_a_machine_uses_its_own_file_only_if_it_is_the_same(job):
 
 @pytest.mark.parametrize(("limit", "is_sent"), [(6, True), (5, False)])
 def test_a_folder_is_sent_on_request_unless_it_is_too_large(limit, is_sent, job, tmp_path, monkeypatch):
-    monkeypatch.setattr("fedsim.study.cluster.file_transfer.MAX_FOLDER_BYTES", limit)
+    monkeypatch.setattr("fedsim.study.execution.cluster.file_transfer.MAX_FOLDER_BYTES", limit)
     folder, uploader = tmp_path / "driver", InputFileUploader(bytes)
     job = replace(job, inputs=(hash_input_file(InputFile(("data",), "images/", folder)),))
     before = uploader.upload_files([job])

@@ -7,9 +7,9 @@ import pytest
 import fedsim
 from fedsim.scenario import from_dict
 from fedsim.strategies.gossip import Gossip
-from fedsim.study.search.stored_tuning import continue_as
-from fedsim.study.search.tuning import build_tuning_grid
-from fedsim.study.search.tuning_options import HyperparameterTuningOptions
+from fedsim.study.tuning.planning import build_tuning_grid
+from fedsim.study.tuning.stored_tuning import continue_as
+from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
 from tests.plugins.test_every_hook import BASE
 
 CUTOFF = {"strategy.cutoff": (2, 5)}

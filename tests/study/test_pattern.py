@@ -8,7 +8,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.analysis.tuning import rank_scores
-from fedsim.study.search.pattern import Axis, Space, find_edge_axes, find_open_axes, find_untried_steps, propose
+from fedsim.study.tuning.searches.pattern import (
+    Axis,
+    Space,
+    find_edge_axes,
+    find_open_axes,
+    find_untried_steps,
+    propose,
+)
 
 RATES = [Axis((1.0,)), Axis((1.0,))]
 

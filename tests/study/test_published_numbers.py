@@ -11,7 +11,7 @@ from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.core import ScenarioError
 from fedsim.models.lenet import LeNet
 from fedsim.scenario.paper_claim import Claim
-from fedsim.study.reproduce import load_paper_reproduction_card, reproduce
+from fedsim.study.cards.reproduce import load_paper_reproduction_card, reproduce
 
 # Each round multiplies the distance to the optimum by 0.5 in `slow`, and by -1.5 in `unstable`.
 CARD = """\

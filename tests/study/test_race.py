@@ -13,8 +13,8 @@ from benchmarks.tuning import COMMON, SCENARIOS, train
 from benchmarks.tuning_replay import KNOWN, LAST, PARTS, README, RECORDS, load_lattices, replay_all, tabulate
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
-from fedsim.study.search import race
-from fedsim.study.search.pattern import Axis, Space
+from fedsim.study.tuning.searches import race
+from fedsim.study.tuning.searches.pattern import Axis, Space
 from tests.engine.matrix import full_except
 
 RATES = Space([Axis((1.0,)), Axis((1.0,))])

@@ -13,8 +13,8 @@ import fedsim
 from benchmarks.victims import until
 from fedsim.cli import main
 from fedsim.core import ClientHooks
-from fedsim.study import copied_runs, run_warnings
-from fedsim.study.run_warnings import RunWarning, count_warnings, report_warning
+from fedsim.study.execution import copied_runs, run_warnings
+from fedsim.study.execution.run_warnings import RunWarning, count_warnings, report_warning
 from fedsim.system.signals import Stopped
 from fedsim.tabular.skipped_rows import warn_once
 

@@ -19,8 +19,8 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict, json_schema
-from fedsim.study.search.trials import SearchTrialScorer, generate_trials
 from fedsim.study.sweep import sweep
+from fedsim.study.sweep_trials import SearchTrialScorer, generate_trials
 
 LR = {"low": 0.01, "high": 1.9, "log": True}
 TOY: dict[str, Any] = {

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.victims import until
-from fedsim.study.run_execution import open_study_folder
+from fedsim.study.execution.run_execution import open_study_folder
 
 ENDLESS = """\
 name: endless

@@ -14,7 +14,7 @@ from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict
-from fedsim.study.search.tuning import HyperparameterTuningOptions, build_tuning_grid
+from fedsim.study.tuning.planning import HyperparameterTuningOptions, build_tuning_grid
 
 TOY: dict[str, Any] = {
     "name": "toy",

@@ -4,8 +4,8 @@ import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict
-from fedsim.study.search.tuning import build_tuning_grid
-from fedsim.study.search.tuning_options import read_tuning_request
+from fedsim.study.tuning.planning import build_tuning_grid
+from fedsim.study.tuning.tuning_options import read_tuning_request
 
 TOY = {
     "name": "toy",

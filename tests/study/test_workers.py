@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.cli import main
-from fedsim.study import forking, workers
+from fedsim.study.execution import forking, workers
 
 SCENARIO = """\
 name: workers
@@ -96,7 +96,7 @@ def test_fork_server_blocks_signals_and_exits_on_a_rejected_scenario(tmp_path: P
     script = """
 import os
 from contextlib import suppress
-from fedsim.study import forking
+from fedsim.study.execution import forking
 with suppress(ValueError), forking.prestart_fork_server("20", 2):
     pid = forking.start_fork_server().pid
     print(*(line.split()[1] for line in open(f"/proc/{pid}/status") if line.startswith("SigBlk")))

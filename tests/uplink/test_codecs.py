@@ -20,7 +20,7 @@ from fedsim.conformance.codecs import CODEC_CHECKS, check_error_bound, check_rep
 from fedsim.core import ScenarioError, rng
 from fedsim.core.codec import Row
 from fedsim.scenario import from_dict
-from fedsim.study.conformance import check
+from fedsim.study.inspection.plugin_checks.conformance import check
 
 CODECS: dict[str, Codec] = {
     "none": NoCompression(),

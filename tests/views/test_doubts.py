@@ -25,7 +25,7 @@ from fedsim.service.pages import build_run_page
 from fedsim.service.run_comparison import read_results
 from fedsim.store.database import Store
 from fedsim.store.run_folders import describe_run
-from fedsim.study.reproduce import reproduce
+from fedsim.study.cards.reproduce import reproduce
 from tests.compat.conftest import unpack
 from tests.groups.test_reported_numbers import FEW_STEPS, quadratic, read, uniform
 from tests.service.conftest import Client

@@ -15,7 +15,7 @@ from fedsim.analysis.views.dashboard import Drawing
 from fedsim.service.app import create_app
 from fedsim.service.pages import build_run_page
 from fedsim.store.database import Store
-from fedsim.study.reproduce import reproduce
+from fedsim.study.cards.reproduce import reproduce
 from tests.groups.test_reported_numbers import quadratic, uniform
 from tests.service.conftest import Client
 

@@ -58,7 +58,7 @@ def _print_findings(scenario: Scenario, *, show: bool) -> None:
     for warning in find_warnings(scenario):
         typer.echo(str(warning), err=True)
     if scenario.seeds or scenario.compare or scenario.across or (scenario.origin and scenario.origin.variants):
-        from fedsim.study.seeds import choose_seeds, warn_of_unused_seeds
+        from fedsim.study.comparison.seeds import choose_seeds, warn_of_unused_seeds
 
         warn_of_unused_seeds(scenario, choose_seeds(scenario))
 
@@ -81,7 +81,7 @@ def _check_tuning(scenario: Scenario) -> None:
 
 def _keep_own_method(tune: Tuning, scenario: Scenario) -> Tuning:
     """Remove the entries and options that may belong to methods which the command line adds."""
-    from fedsim.study.strategy_lists import get_compared_methods_by_label
+    from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label
 
     def is_foreign(key: str) -> bool:
         section, _, option = key.partition(".")
@@ -93,8 +93,8 @@ def _keep_own_method(tune: Tuning, scenario: Scenario) -> Tuning:
 
 
 def _plan_trials(scenario: Scenario) -> None:
-    from fedsim.study.compare import plan_comparison
-    from fedsim.study.search.tuning_options import read_tuning_request
+    from fedsim.study.comparison.compare import plan_comparison
+    from fedsim.study.tuning.tuning_options import read_tuning_request
 
     plan_comparison(scenario, (scenario.seed,), None, None, read_tuning_request(scenario))
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 if TYPE_CHECKING:
-    from fedsim.study.conformance import ConformanceReport
+    from fedsim.study.inspection.plugin_checks.conformance import ConformanceReport
 
 
 def check(
@@ -33,7 +33,7 @@ def check(
     --------
     fedsim check fedstale:beta=0.3
     """
-    from fedsim.study.conformance import check as run_checks
+    from fedsim.study.inspection.plugin_checks.conformance import check as run_checks
 
     report = run_checks(plugin_ref)
     if as_json:

@@ -115,12 +115,12 @@ def compare(
     --------
     fedsim compare mine.yaml --strategies fedavg,fedstale:beta=0.5 --seeds 3 --set rounds=20
     """
-    from fedsim.study import forking
-    from fedsim.study.seeds import choose_seeds, parse_seeds
+    from fedsim.study.comparison.seeds import choose_seeds, parse_seeds
+    from fedsim.study.execution import forking
 
     with forking.prestart_fork_server(seeds, parallel):
-        from fedsim.study.personalization_variants import add_personalization_variants
-        from fedsim.study.strategy_lists import append_scenario_variants, load_scenario_with_strategies
+        from fedsim.study.comparison.personalization_variants import add_personalization_variants
+        from fedsim.study.comparison.strategy_lists import append_scenario_variants, load_scenario_with_strategies
 
         overrides: Sequence[str | tuple[str, Any]] = collect_scenario_overrides(set_, device)
         overrides = [*overrides, *([("across", _parse_axes(across))] if across else [])]
@@ -153,10 +153,10 @@ def compare(
         forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
     from fedsim.analysis.comparison_grid import ComparisonGrid
-    from fedsim.study.compare import compare as run_all
-    from fedsim.study.compare import parse_target_metric_value
-    from fedsim.study.run_warnings import leave_limits_to_result
-    from fedsim.study.search.tuning_options import read_tuning_request
+    from fedsim.study.comparison.compare import compare as run_all
+    from fedsim.study.comparison.compare import parse_target_metric_value
+    from fedsim.study.execution.run_warnings import leave_limits_to_result
+    from fedsim.study.tuning.tuning_options import read_tuning_request
 
     line = ProgressLine()
     with (

@@ -27,8 +27,8 @@ def doctor(
     fedsim doctor
     """
     from fedsim.scenario import RayEngine
-    from fedsim.study.doctor.examination import examine
-    from fedsim.study.doctor.report import Outcome, Report
+    from fedsim.study.inspection.doctor.examination import examine
+    from fedsim.study.inspection.doctor.report import Outcome, Report
 
     if problems := list(RayEngine(address=address).find_problems()):
         key, problem = problems[0]

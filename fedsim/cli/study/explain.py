@@ -64,17 +64,17 @@ def explain(
     --------
     fedsim explain mine.yaml --strategies fedavg,fedvarp --seeds 2 --set rounds=10
     """
-    from fedsim.study import forking
-    from fedsim.study.seeds import choose_seeds, parse_seeds
+    from fedsim.study.comparison.seeds import choose_seeds, parse_seeds
+    from fedsim.study.execution import forking
 
     with forking.prestart_fork_server(seeds, parallel):
-        from fedsim.study.strategy_lists import load_scenario_with_strategies
+        from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
 
         loaded = load_scenario_with_strategies(scenario, strategies, collect_scenario_overrides(set_, device))
     if not quiet:
         print_scenario_warnings(loaded, ["strategy"] if loaded.compare else ())
 
-    from fedsim.study.explain import explain as run_all
+    from fedsim.study.comparison.explain import explain as run_all
 
     line = ProgressLine()
     with exit_on_interrupt_signal(), nullcontext() if quiet else line.showing() as progress:

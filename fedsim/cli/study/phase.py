@@ -69,9 +69,9 @@ def phase(
     x_axis = parse_phase_diagram_axis("--x", x, columns)
     y_axis = parse_phase_diagram_axis("--y", y, rows)
 
+    from fedsim.study.comparison.seeds import parse_seeds, resolve_seeds
     from fedsim.study.phase import load_phase_scenario
     from fedsim.study.phase import phase as run_all
-    from fedsim.study.seeds import parse_seeds, resolve_seeds
 
     loaded = load_phase_scenario(scenario, family, set_ or [])
     if not quiet:

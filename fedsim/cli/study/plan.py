@@ -11,7 +11,7 @@ from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
     from fedsim.scenario import Scenario
-    from fedsim.study.resource_estimates import RunResourceEstimate, TrialRunTimings
+    from fedsim.study.inspection.resource_estimates import RunResourceEstimate, TrialRunTimings
 
 
 def plan(
@@ -37,7 +37,7 @@ def plan(
     loaded = load(scenario, set_ or [])
     warn_of_lost_values(loaded, None)
 
-    from fedsim.study.resource_estimates import estimate_run_resources
+    from fedsim.study.inspection.resource_estimates import estimate_run_resources
 
     estimate = estimate_run_resources(loaded, probe_rounds=probe_rounds)
     typer.echo("\n".join(["values", *format_values(estimate.scenario), "", *_describe_cohort_sizes(estimate)]))
@@ -51,7 +51,7 @@ def plan(
 def _print_studies(scenario: Scenario, probe_rounds: int) -> None:
     from fedsim.core import ScenarioError
     from fedsim.engine.run.memory_capacity import format_bytes
-    from fedsim.study.study_estimates import count_comparison, count_sweep, estimate_study
+    from fedsim.study.inspection.study_estimates import count_comparison, count_sweep, estimate_study
 
     for command, count in (("compare", count_comparison), ("sweep", count_sweep)):
         try:

@@ -11,7 +11,7 @@ from fedsim.cli.options import ScenarioArgument, SetOption, print_table
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 
 if TYPE_CHECKING:
-    from fedsim.study.profiling.profile import RunTimeProfile
+    from fedsim.study.inspection.profiling.profile import RunTimeProfile
 
 PNG_FILE = "profile.png"
 
@@ -34,8 +34,8 @@ def profile(
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
     warn_of_merged_values(loaded)
 
-    from fedsim.study.profiling.profile import profile_run
-    from fedsim.study.profiling.timeline import draw_timeline
+    from fedsim.study.inspection.profiling.profile import profile_run
+    from fedsim.study.inspection.profiling.timeline import draw_timeline
 
     if out is not None:
         timings = profile_run(loaded, out)
@@ -50,7 +50,7 @@ def profile(
 
 def _print_profile(timings: RunTimeProfile) -> None:
     from fedsim.metrics.sinks.console import describe_training
-    from fedsim.study.profiling.profile import PHASE_DESCRIPTIONS, PHASES
+    from fedsim.study.inspection.profiling.profile import PHASE_DESCRIPTIONS, PHASES
 
     round_ms = 1e3 * timings.median_round_seconds
     title = f"{timings.name}: {round_ms:.2f} ms a round (median of {len(timings.rounds)}); mean ms by phase"

@@ -93,10 +93,10 @@ def reproduce(
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
     from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.run_folder.discovery import list_runs
-    from fedsim.study.reproduce import load_paper_reproduction_card
-    from fedsim.study.reproduce import reproduce as run
-    from fedsim.study.run_warnings import leave_limits_to_result
-    from fedsim.study.seeds import parse_seeds
+    from fedsim.study.cards.reproduce import load_paper_reproduction_card
+    from fedsim.study.cards.reproduce import reproduce as run
+    from fedsim.study.comparison.seeds import parse_seeds
+    from fedsim.study.execution.run_warnings import leave_limits_to_result
 
     if not quiet:
         print_scenario_warnings(
@@ -189,7 +189,7 @@ def _print_claim_verdicts(result: PaperReproductionResult) -> None:
 
 
 def _print_available_cards() -> None:
-    from fedsim.study.reproduce import list_builtin_cards, read_card_section
+    from fedsim.study.cards.reproduce import list_builtin_cards, read_card_section
 
     typer.echo("Times are estimates for two cores; a slow processor can take several times as long.")
     typer.echo("`fedsim reproduce CARD --quick` runs a short version.")

@@ -57,8 +57,8 @@ def sweep(
     fedsim sweep mine.yaml --set "sweep={client.lr: [0.03, 0.1], seed: [1, 2]}" --set rounds=20
     """
     from fedsim.scenario import load
-    from fedsim.study.compare import parse_target_metric_value
-    from fedsim.study.run_warnings import leave_limits_to_result
+    from fedsim.study.comparison.compare import parse_target_metric_value
+    from fedsim.study.execution.run_warnings import leave_limits_to_result
     from fedsim.study.sweep import sweep as run_all
 
     if not quiet:

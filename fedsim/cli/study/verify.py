@@ -28,11 +28,11 @@ def verify(
     fedsim verify runs/short
     """
     if replay_scalars:
-        from fedsim.study.zeroth_order_replay import replay
+        from fedsim.study.inspection.zeroth_order_replay import replay
 
         result = replay(folder, rounds)
     else:
-        from fedsim.study.verify import verify as train_again
+        from fedsim.study.inspection.verify import verify as train_again
 
         result = train_again(folder, rounds)
     typer.echo(str(result))

@@ -1,1 +1,1 @@
-"""What `fedsim reproduce` adds to a comparison: recorded runs, parts, added methods and the time left."""
+"""`fedsim reproduce`, and what it adds to a comparison: recorded runs, parts, added methods and the time left."""

@@ -17,16 +17,16 @@ from fedsim.scenario import Scenario, Variant, override, parse_yaml_text
 from fedsim.scenario.card import Card
 from fedsim.scenario.checks.warnings import find_setting_warnings
 from fedsim.scenario.paper_names import find_method_parts, format_method_name
-from fedsim.study.compared_methods import name_entries
-from fedsim.study.run_execution import PlannedRun
-from fedsim.study.runner import StudyRunner
-from fedsim.study.search.tuning_options import CandidateValues, qualify_key
-from fedsim.study.strategy_lists import (
+from fedsim.study.comparison.compared_methods import name_entries
+from fedsim.study.comparison.strategy_lists import (
     CommandLineScenarioVariant,
     append_scenario_variants,
     get_compared_methods_by_label,
     parse_strategies,
 )
+from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.study.execution.runner import StudyRunner
+from fedsim.study.tuning.tuning_options import CandidateValues, qualify_key
 from fedsim.system.signals import StopSignals
 
 log = logging.getLogger(__name__)

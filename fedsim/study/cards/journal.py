@@ -21,7 +21,7 @@ from fedsim.scenario.doubts import mark_probed_rules, read_variance_settings
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.provenance import DataHashes, describe_run, hash_protocol
-from fedsim.study.run_execution import ExecutableRun, PlannedRun, SequentialScenarioRunner
+from fedsim.study.execution.run_execution import ExecutableRun, PlannedRun, SequentialScenarioRunner
 from fedsim.system.signals import get_stop_signals
 from fedsim.system.versions import read_commit
 

@@ -32,8 +32,8 @@ from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.summary_types import as_summary
 from fedsim.scenario import Scenario, replace_paths_with_hashes
 from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
-from fedsim.study.run_execution import PlannedRun, SequentialScenarioRunner
-from fedsim.study.stored_runs import UNHASHED_SECTIONS
+from fedsim.study.execution.run_execution import PlannedRun, SequentialScenarioRunner
+from fedsim.study.execution.stored_runs import UNHASHED_SECTIONS
 
 _SUMMARY_KEYS = (
     *("run", "name", "strategy", "seed", "status", "rounds", "clients", "judged", "global_model", "gave_up"),

@@ -23,7 +23,7 @@ from fedsim.scenario.serialization import dump
 from fedsim.store.database import Store
 from fedsim.store.schema import StoreError
 from fedsim.store.tags import delete_run_rows
-from fedsim.study.run_execution import PlannedRun
+from fedsim.study.execution.run_execution import PlannedRun
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.memory_capacity import estimate_client_state_size
 from fedsim.scenario import find_warnings, from_dict
 from fedsim.scenario.paper_names import find_method_parts, format_method_name
-from fedsim.study.strategy_lists import load_scenario_with_strategies
+from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
 from tests.combinations.cases import change
 from tests.strategies.local_methods.conftest import MODULE, TABLE
 

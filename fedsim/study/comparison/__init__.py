@@ -1,0 +1,1 @@
+"""Compare methods on the same seeds, data and availability. Start at `compare.py`."""

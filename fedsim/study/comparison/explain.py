@@ -1,0 +1,117 @@
+"""Find what absence costs each method: compare the methods, and repeat each run on shuffles of its own schedule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.explanation import IGNORED_STOPS, Explanation, collect_explanation, write_explanation_files
+from fedsim.analysis.run_result import NOT_RUN, RunResult
+from fedsim.core import ScenarioError
+from fedsim.metrics.registry import explain_unrankable_metric
+from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
+from fedsim.scenario import Scenario, add_source_locations
+from fedsim.study.cards.progress import Progress
+from fedsim.study.comparison.compare import open_comparison, plan_comparison, run_comparison
+from fedsim.study.comparison.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
+from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.study.execution.runner import StudyRunner
+from fedsim.study.tuning.optimized_metric import check_metric_is_reported
+from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions, read_tuning_request
+from fedsim.system.files import reporting_disk_errors
+from fedsim.system.signals import get_stop_signals
+
+SCHEDULES_FOLDER = "schedules"
+
+
+def explain(
+    scenario: Scenario,
+    seeds: tuple[int, ...],
+    *,
+    full: bool = False,
+    metric: str | None = None,
+    last: int = 1,
+    tune: HyperparameterTuningOptions | None = None,
+    out: str | Path | None = None,
+    overwrite: bool = False,
+    parallel: int | None = None,
+    lanes: bool = True,
+    on_progress: Callable[[str], None] | None = None,
+    progress: Progress | None = None,
+) -> Explanation:
+    """Train on all schedules, and write the table and the figure. `fedsim.explain` describes the arguments."""
+    _check(scenario, seeds, metric, last)
+    schedules = [SHUFFLED_ROUNDS, SHUFFLED_CLIENTS]
+    if full:
+        schedules.append(FULL)
+    with open_comparison(scenario, "explain", seeds, out, tune or read_tuning_request(scenario)) as (study, folder):
+        runner = StudyRunner(
+            folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
+        )
+        # A run that ends on a lucky score would beat shuffles that end wherever they happen to be.
+        study = replace(study, parts=[replace(part, stops_on_scores=False) for part in study.parts])
+        stops = (run.stop for part in study.parts for run in part.scenarios.values())
+        ignores_stops = any(stop is not None and stop.metric is not None for stop in stops)
+        if ignores_stops:
+            runner.report(IGNORED_STOPS)
+        runner.report("training on the actual schedule")
+        actual = run_comparison(study, runner, last, [metric] if metric else [], None)
+        runner.report("training on the shuffled schedules")
+        settings = {
+            part.setting.name: _run_shuffles(actual[part.setting.label], part.scenarios, schedules, runner)
+            for part in study.parts
+        }
+        explanation = collect_explanation(scenario.name, folder, settings, metric)
+        explanation = replace(explanation, _ignores_stops=ignores_stops)
+        write_explanation_files(explanation)
+        return explanation
+
+
+def _check(scenario: Scenario, seeds: tuple[int, ...], metric: str | None, last: int) -> None:
+    if last < 1:
+        raise ScenarioError(f"--last: must be at least 1, got {last}")
+    runs = [run for part in plan_comparison(scenario, seeds, None, None, None).parts for run in part.scenarios.values()]
+    lines = (
+        f"{key}: `explain` cannot shuffle the participants: {why}" for run in runs for key, why in list_obstacles(run)
+    )
+    if text := "\n".join(dict.fromkeys(lines)):
+        raise add_source_locations(scenario, ScenarioError(text))
+    if metric is not None:
+        if problem := explain_unrankable_metric(metric) or explain_lost_metric(metric):
+            raise ScenarioError(f"--metric: {problem}")
+        check_metric_is_reported("--metric", metric, runs)
+
+
+def _run_shuffles(
+    actual: Comparison, scenarios: dict[str, Scenario], schedules: Sequence[str], runner: StudyRunner
+) -> dict[str, Comparison]:
+    """Return the comparison on each schedule. `scenarios` are by label, with their tuned settings."""
+    folder = runner.folder / SCHEDULES_FOLDER
+    with reporting_disk_errors(folder):
+        folder.mkdir(exist_ok=True)
+    plan: dict[tuple[str, int], PlannedRun] = {}
+    for index, entry in enumerate(actual.entries):
+        # A run that broke off has only a part of its schedule.
+        if entry.outcome.exit_code:
+            continue
+        run = ActualRun.read(replace(scenarios[entry.label], seed=entry.seed), entry.outcome)
+        if not run.has_absences:
+            continue
+        for schedule in schedules:
+            label = f"{schedule}-{entry.label}-seed{entry.seed}"
+            plan[schedule, index] = PlannedRun.from_scenario(label, run.shuffle(schedule, folder))
+
+    runs = list(plan.values())
+    runner.announce(runs)
+    results = replace(runner, folder=folder / "runs").run(runs, lambda *_: None, lambda *_: None)
+    outcomes = dict(zip(plan, results, strict=True))
+    comparisons = {ACTUAL: actual}
+    for schedule in schedules:
+        entries = []
+        for index, entry in enumerate(actual.entries):
+            unshuffled = RunResult(folder, NOT_RUN, curves={}) if entry.outcome.exit_code else entry.outcome
+            entries.append(replace(entry, outcome=outcomes.get((schedule, index), unshuffled)))
+        comparisons[schedule] = replace(actual, entries=tuple(entries))
+    return comparisons

@@ -1,0 +1,250 @@
+"""The Ray actor that trains a study's runs on a machine of the cluster, in temporary folders."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fedsim.analysis.run_result import RunResult
+from fedsim.backends.ray.version_check import read_software_versions
+from fedsim.core.config.input_files import using_transferred_files
+from fedsim.engine.round.pausable_training import Suspendable
+from fedsim.run_folder.metadata import RunMetadata
+from fedsim.run_folder.transfer import ReportReader, RunReport
+from fedsim.scenario.plugins import record_in_memory_plugins
+from fedsim.study.execution.cluster.file_transfer import SentInputs, download_inputs, open_temporary_work_folder
+from fedsim.study.execution.lanes import execute_runs_in_shared_batches
+from fedsim.study.execution.run_execution import JobsByIndex, SequentialScenarioRunner
+from fedsim.study.execution.run_warnings import RunWarning, read_warning
+from fedsim.system.signals import Stopped, get_stop_signals
+
+MAX_REPORTING_SHARE = 0.05
+"""A run with large checkpoints reports less often, so that reporting takes at most this share of its time."""
+
+
+@dataclass(frozen=True)
+class WorkerSettings:
+    """What all workers of a study have in common.
+
+    Attributes
+    ----------
+    study : a name that no other study has.
+    mailbox : the actor through which a busy worker and the driver reach each other.
+    gpus : the GPUs that the worker has reserved.
+    driver_home, driver_downloads : the driver's home folder, and its folder of downloaded datasets.
+    report_every_s : the interval at which a run that trains alone sends its progress.
+    """
+
+    study: str
+    mailbox: Any
+    gpus: float
+    driver_home: str
+    driver_downloads: str
+    report_every_s: float
+
+
+class Machine(NamedTuple):
+    """Where a worker runs. `id` is Ray's id of the machine."""
+
+    id: str
+    address: str
+    versions: Mapping[str, str]
+
+
+@dataclass(frozen=True)
+class RayTaskInput:
+    """A group of runs that train together, with their inputs and the files of those that have begun."""
+
+    number: int
+    jobs: JobsByIndex
+    partial_run_files: Mapping[int, Mapping[str, bytes]]
+    inputs: SentInputs
+
+
+@dataclass(frozen=True)
+class TaskReport:
+    """A worker's answer: the state of the task's runs by index, or the input folders that it needs first."""
+
+    number: int
+    hardware: str
+    warnings: Sequence[RunWarning]
+    runs: Mapping[int, RunReport] = field(default_factory=dict)
+    missing_folders: Sequence[str] = ()
+
+
+class _WarningCollector(logging.Handler):
+    """Keeps fedsim's warnings for the driver, because nobody reads a worker's log."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.found: list[RunWarning] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.found.append(read_warning(record))
+
+
+class ClusterWorker:
+    """Trains one group of runs after another, and keeps PyTorch, its CUDA context and the last dataset between them."""
+
+    def __init__(self, name: int, settings: WorkerSettings) -> None:
+        self._settings = settings
+        self._signals = get_stop_signals()
+        # A scheduler's signal and the driver's request may both arrive.
+        self._signals.ignores_second_signal = True
+        self._stack = ExitStack()
+        self._folder = self._stack.enter_context(open_temporary_work_folder(settings.study))
+        self._runner = self._stack.enter_context(SequentialScenarioRunner(self._signals))
+        self._is_training = threading.Event()
+        self._warnings = _WarningCollector()
+        logging.getLogger("fedsim").addHandler(self._warnings)
+        os.environ["FEDSIM_DATA"] = settings.driver_downloads
+        threading.Thread(target=self._stop_on_request, args=(name,), daemon=True).start()
+
+    def locate(self) -> Machine:
+        """Describe this machine."""
+        import ray
+
+        api: Any = ray
+        return Machine(
+            api.get_runtime_context().get_node_id(), api.util.get_node_ip_address(), read_software_versions()
+        )
+
+    def train(self, task: RayTaskInput) -> TaskReport:
+        """Train a group of runs. Those that a signal interrupts are saved and returned too.
+
+        Raises
+        ------
+        CapacityError : the worker has reserved a GPU, but cannot use CUDA.
+        DiskError : the machine has no room for the inputs.
+        """
+        import ray
+
+        self._warnings.found.clear()
+        report = TaskReport(task.number, _prepare_device(self._settings.gpus), self._warnings.found)
+        if missing := task.inputs.list_missing_folders():
+            return replace(report, missing_folders=missing)
+        root = download_inputs(task.inputs, ray.get, self._settings.study)
+        with (
+            tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as parent,
+            using_transferred_files(root, self._settings.driver_home),
+        ):
+            jobs = _create_run_folders(task, Path(parent))
+            runs = {index: self._runner.run_job(job) for index, job in jobs.items()}
+            # Batched runs are small and many, and their progress would swamp the driver.
+            if len(jobs) == 1:
+                ((index, job),) = jobs.items()
+                progress = _ProgressReporter(self._settings, report, index, job.folder)
+                runs[index] = _call_between_rounds(runs[index], progress.send_if_due)
+            results = self._execute(runs)
+            reports = {index: ReportReader(job.folder).read() for index, job in jobs.items()}
+        for index, result in results.items():
+            # Messages must name the run's final folder, not the temporary one.
+            error = result.error.replace(str(jobs[index].folder), str(task.jobs[index].folder))
+            reports[index] = replace(reports[index], status=result.status, exit_code=result.exit_code, error=error)
+        return replace(report, runs=reports)
+
+    def close(self) -> None:
+        """Remove the worker's files."""
+        self._stack.close()
+
+    def _execute(self, runs: Mapping[int, Suspendable[RunResult]]) -> dict[int, RunResult]:
+        results: dict[int, RunResult] = {}
+        with suppress(Stopped), self._signals.install_handlers():
+            try:
+                self._is_training.set()
+                execute_runs_in_shared_batches(runs, results.__setitem__)
+            finally:
+                self._is_training.clear()
+        return results
+
+    def _stop_on_request(self, name: int) -> None:
+        # Ray cannot interrupt an actor's call, and serves no other call meanwhile.
+        import ray
+        from ray.exceptions import RayError
+
+        with suppress(RayError):
+            ray.get(self._settings.mailbox.wait_for_stop.remote(name))
+            self._is_training.wait()
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _prepare_device(gpus: float) -> str:
+    """Load PyTorch, and describe what on this machine can change a run's rounding."""
+    from fedsim.backends.host_checks import describe_build, describe_hardware
+    from fedsim.backends.host_factory import PROCESS_GPU_SHARE
+    from fedsim.clients.gpu import require_cuda
+
+    if gpus:
+        require_cuda()
+        PROCESS_GPU_SHARE.set(min(1.0, gpus))
+    hardware = describe_hardware("cuda" if gpus else "cpu")
+    is_native = hardware.pop("library", None) is None and describe_build() is not None
+    return " ".join(hardware.values()) + ("" if gpus or is_native else " without the native kernel")
+
+
+def _create_run_folders(task: RayTaskInput, parent: Path) -> JobsByIndex:
+    jobs = {
+        index: replace(job, folder=parent / str(index), final_folder=job.folder) for index, job in task.jobs.items()
+    }
+    for index, files in task.partial_run_files.items():
+        folder = jobs[index].folder
+        for name, content in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+        # The driver has checked that the run began with these objects.
+        record_in_memory_plugins(RunMetadata.read(folder).run, jobs[index].scenario)
+    return jobs
+
+
+def _call_between_rounds(run: Suspendable[RunResult], function: Callable[[], None]) -> Suspendable[RunResult]:
+    try:
+        pending = next(run)
+        while True:
+            try:
+                function()
+                replies = yield pending
+            except BaseException as error:
+                pending = run.throw(error)
+            else:
+                pending = run.send(replies)
+    except StopIteration as end:
+        result: RunResult = end.value
+        return result
+    except KeyboardInterrupt as stop:
+        # The signal may have arrived while the run was paused.
+        run.throw(stop)
+        raise
+
+
+class _ProgressReporter:
+    """Sends a run's metrics and checkpoints while it trains, so that they outlive the machine. It never waits."""
+
+    def __init__(self, settings: WorkerSettings, report: TaskReport, index: int, folder: Path) -> None:
+        self._settings = settings
+        self._report = report
+        self._index = index
+        self._reader = ReportReader(folder)
+        self._due = time.monotonic() + settings.report_every_s
+        self._unread: list[Any] = []
+
+    def send_if_due(self) -> None:
+        import ray
+
+        began = time.monotonic()
+        if began < self._due:
+            return
+        with get_stop_signals().defer_signals():
+            if not self._unread or ray.wait(self._unread, timeout=0)[0]:
+                report = replace(self._report, runs={self._index: replace(self._reader.read(), status="running")})
+                # Inside a list, the reference passes through the mailbox without its content.
+                self._unread = [self._settings.mailbox.post.remote([ray.put(report)])]
+        self._due = began + max(self._settings.report_every_s, (time.monotonic() - began) / MAX_REPORTING_SHARE)

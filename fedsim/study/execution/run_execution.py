@@ -1,0 +1,661 @@
+"""Plan and execute the runs of a study (a comparison or sweep), and reuse the runs that have already finished."""
+
+from __future__ import annotations
+
+import json
+import logging
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedsim.analysis.results.methods import name_run_folder
+from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
+from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
+from fedsim.core.behaviors import OLDEST_FORMAT
+from fedsim.core.config.input_files import (
+    HashedInputFile,
+    describe_input_changes,
+    require_unchanged_input_files,
+    resolve_path,
+)
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.config.serialization import serialize_config_value
+from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
+from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
+from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
+from fedsim.engine.run.node_count import choose_node_count
+from fedsim.metrics.summary_types import Summary
+from fedsim.models.config import CustomModel
+from fedsim.models.huggingface import HuggingFace
+from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
+from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
+from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
+from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
+from fedsim.scenario import (
+    AutoEngine,
+    MultiprocessEngine,
+    RayEngine,
+    Scenario,
+    hash_input_files,
+    replace_paths_with_hashes,
+    slugify,
+)
+from fedsim.scenario.default_nodes import unset_gpu_nodes
+from fedsim.scenario.hashing import list_current_and_legacy_hashes
+from fedsim.scenario.loading import use_python_objects_as_plugins
+from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+from fedsim.scenario.plugins import (
+    list_plugins_without_source_file,
+    list_python_objects,
+    record_in_memory_plugins,
+    run_used_same_plugin_objects,
+)
+from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
+from fedsim.study.execution.cluster.connection import keep_ray_session_open
+from fedsim.study.execution.run_warnings import (
+    RunWarning,
+    attribute_steps,
+    count_warnings,
+    keep_warnings,
+    repeat_warnings,
+)
+from fedsim.study.execution.stored_runs import (
+    UNHASHED_SECTIONS,
+    StoredRun,
+    find_study_from_older_release,
+    keep_stored_node_count,
+    list_stored_runs,
+    sort_stored_runs_by_label_match,
+)
+from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
+
+if TYPE_CHECKING:
+    from fedsim.backends.ray.session import RaySession
+    from fedsim.core import ClientData
+    from fedsim.engine.run.run import Run
+    from fedsim.system.signals import StopSignals
+
+log = logging.getLogger(__name__)
+
+DATABASE_FILE = "fedsim.db"
+STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning", "card.json", "runs.jsonl")
+"""The files and folders that a study writes next to its run folders."""
+STUDY_FORMAT = VersionedFormat("study")
+CRASH_EXIT_CODE = 1
+"""The exit code of a run whose process died or that hit an internal error."""
+SHUTDOWN_TIMEOUT_S = 30.0
+"""How long a worker may take to save its runs after SIGTERM, before it is killed."""
+
+
+@dataclass(frozen=True)
+class PlannedRun:
+    """One run of a comparison or sweep before it starts: its label, its scenario, and the hashes of its input files.
+
+    A study already executes many runs in parallel. Where the scenario allows it, each run is therefore set up to train
+    in a single process, instead of starting worker processes of its own.
+    """
+
+    label: str
+    scenario: Scenario
+    inputs: tuple[HashedInputFile, ...]
+    cluster_address: str | None = field(init=False, default=None)
+    entry: str = ""
+    """In a comparison, the label of the run's entry."""
+    setting: str = ""
+    """The name of its setting under `across:`."""
+    trial: Mapping[str, Any] | None = None
+    """The values that it tries, if it is a run of tuning."""
+    has_default_nodes: bool = field(init=False, default=False)
+    """Whether the plan, and not the scenario, has chosen `engine.nodes`."""
+
+    # A run trains directly in the study's worker process in three cases. (1) It has `engine.kind: auto`. (2) It uses a
+    # GPU of this machine, and sets neither the hosts nor their share of a GPU. The worker then starts CUDA and uploads
+    # the data only once for all its runs. (3) It runs on the Ray cluster at `cluster_address`, and sets neither the
+    # number of hosts nor classes. If it needs GPUs or resources there, it keeps its engine, which says so.
+    def __post_init__(self) -> None:
+        engine = unset_gpu_nodes(self.scenario).engine
+        if isinstance(engine, AutoEngine):
+            engine = engine.equivalent_ray_engine or to_serial_engine(engine)
+        if isinstance(engine, MultiprocessEngine | RayEngine) and _can_use_any_local_gpu(engine):
+            engine = to_serial_engine(engine)
+        if isinstance(engine, RayEngine) and engine.address != "local":
+            if not isinstance(engine.hosts, int) and not engine.classes:
+                object.__setattr__(self, "cluster_address", engine.address)
+            if not engine.requests_hosts_gpus_or_resources:
+                engine = to_serial_engine(engine)
+        scenario = choose_node_count(replace(self.scenario, engine=engine), has_one_host=bool(self.cluster_address))
+        object.__setattr__(self, "has_default_nodes", engine.nodes is None)
+        object.__setattr__(self, "scenario", scenario)
+
+    @classmethod
+    def from_scenario(cls, label: str, scenario: Scenario) -> PlannedRun:
+        """Return the plan for one run of a scenario, with hashes of its input files to detect later changes."""
+        return cls(label, scenario, hash_input_files(scenario))
+
+
+def _can_use_any_local_gpu(engine: MultiprocessEngine | RayEngine) -> bool:
+    """Return whether fedsim may choose the GPU and the process in which a run trains.
+
+    This is the case if the run uses a GPU of this machine, and its scenario sets neither the number of worker processes
+    nor their resources.
+    """
+    if isinstance(engine, RayEngine) and (
+        engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
+    ):
+        return False
+    return engine.hosts in (None, "auto", 1) and resolve_local_device(engine) == "cuda"
+
+
+def resolve_local_device(engine: Engine) -> str:
+    """Return the device, `cpu` or `cuda`, on which an engine trains on this machine."""
+    device = get_requested_device(engine)
+    if device != "auto":
+        return device
+    from fedsim.clients import gpu  # This loads PyTorch, which a process that only dispatches runs does not need.
+
+    return "cuda" if gpu.list_visible_gpus() else "cpu"
+
+
+@dataclass(frozen=True)
+class ExecutableRun:
+    """One run of a comparison or sweep that is ready to execute, with its output folder.
+
+    Attributes
+    ----------
+    scenario, folder : the run's settings and output folder.
+    inputs : the hashes of its input files at planning time.
+    overwrite : whether to start from round 1 even if the folder has a checkpoint.
+    cluster_address : the address of the Ray cluster to run on, if any.
+    final_folder : the folder's final path, if the results will be copied to another machine.
+    """
+
+    scenario: Scenario
+    folder: Path
+    inputs: tuple[HashedInputFile, ...] = ()
+    overwrite: bool = False
+    cluster_address: str | None = None
+    final_folder: Path | None = None
+
+    @classmethod
+    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> ExecutableRun:
+        """Make a planned run of a comparison or sweep ready to execute, by assigning it the output folder `folder`."""
+        scenario = planned.scenario if overwrite else keep_stored_node_count(folder, planned)
+        return cls(scenario, folder, planned.inputs, overwrite, planned.cluster_address)
+
+
+JobsByIndex = dict[int, ExecutableRun]
+"""The runs to execute, by their index in the comparison or sweep."""
+ResultCallback = Callable[[int, RunResult], None]
+
+
+def read_summary_or_empty(folder: Path) -> Summary:
+    """Return the content of a run folder's summary.json, or an empty dict if the file is missing or unreadable."""
+    try:
+        return read_summary(folder)
+    except ValueError:
+        return {}
+
+
+def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] = ()) -> str:
+    """Return a short hash of a run's settings, which is used as the suffix of the run folder's name.
+
+    Scenario keys that newer fedsim releases added are hashed only if the scenario sets them. Folders that older
+    releases created thus keep their names.
+    """
+    settings = serialize_config_value(scenario, later=False)
+    return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
+
+
+def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedInputFile] = ()) -> str:
+    """Return a short hash of a scenario's settings, ignoring its name and where its metrics are logged.
+
+    >>> hash_scenario_sections({"name": "a", "seed": 1}) == hash_scenario_sections({"name": "b", "seed": 1})
+    True
+    """
+    sections = {key: value for key, value in mapping.items() if key not in UNHASHED_SECTIONS}
+    replace_paths_with_hashes(sections, inputs)
+    return sha256(json.dumps(sections, sort_keys=True).encode()).hexdigest()[:8]
+
+
+def lock_study_folder(
+    out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, initial_runs: Sequence[PlannedRun] | None = None
+) -> AbstractContextManager[Path]:
+    """Create or reopen the output folder of a comparison or sweep, and lock it against other processes.
+
+    Parameters
+    ----------
+    out : the output folder. If it is None, the folder is `runs/<prefix>-<hash of the runs' settings>`, or the folder in
+        which an earlier fedsim release ran the same study.
+    prefix : the start of the default folder's name.
+    plan : the runs of the study.
+    initial_runs : the first runs of a hyperparameter search, which does not know all its runs in advance. They are used
+        to recognize a folder from an earlier release.
+    """
+    # The hash ignores the content of input files, so the folder stays the same when the data changes.
+    keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
+    name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
+    if out is None and not Path("runs", name).exists():
+        candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
+        out = find_study_from_older_release(candidates, initial_runs or plan, adds_runs=initial_runs is not None)
+    return open_study_folder(out, name)
+
+
+def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
+    """Return the output folder of each planned run, named after the run's label and a hash of its settings.
+
+    Older fedsim releases named these folders differently. If such a folder holds the same run, it is reused. A run
+    with a fault that was corrected since stays as it is, and the planned run gets a folder beside it.
+    """
+    folders: list[Path] = []
+    for run in plan:
+        digest = compute_run_hash(run.scenario, run.inputs)
+        name = f"{slugify(run.label)}-{digest}"
+        # Until release 0.6, a long label lost its seed.
+        if not (parent / name).exists():
+            name = f"{name_run_folder(run.label)}-{digest}"
+        number = 2
+        path = parent / name
+        while path in folders or is_branch(path) or _has_corrected_fault(path, run):
+            path = parent / f"{name}-{number}"
+            number = number + 1
+        folders.append(path)
+    missing = [index for index, path in enumerate(folders) if not path.exists()]
+    unclaimed = (
+        [run for run in list_stored_runs(parent) if run.has_old_folder_format and run.folder not in folders]
+        if missing
+        else []
+    )
+    for index in missing:
+        same = (
+            run for run in sort_stored_runs_by_label_match(unclaimed, plan[index]) if run.can_be_reused(plan[index])
+        )
+        if (stored := next(same, None)) is not None:
+            folders[index] = stored.folder
+            unclaimed.remove(stored)
+    return folders
+
+
+def _has_corrected_fault(folder: Path, planned: PlannedRun) -> bool:
+    try:
+        metadata = RunMetadata.read(folder)
+    except METADATA_ERRORS:
+        return False
+    return bool(metadata.describe_bug_fixes_since_run(planned.scenario))
+
+
+def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = False) -> RunResult | None:
+    """Return the result of a planned run if it has already finished in `folder`, and None otherwise.
+
+    Raises
+    ------
+    InputsChangedError : the model's frozen weights have changed since the run in `folder`.
+    NewerFormatError : a newer fedsim wrote the folder.
+    """
+    stored = None
+    frozen = None
+    inputs = planned.inputs
+    with suppress(*METADATA_ERRORS):
+        stored = StoredRun(folder, RunMetadata.read(folder))
+        inputs = stored.adapt_inputs(inputs)
+        frozen = stored.metadata.frozen
+    if frozen is not None:
+        _check_frozen_weights_unchanged(folder, frozen, planned)
+    try:
+        summary = read_ending(folder)
+    except ValueError:  # The file is not JSON, so fedsim did not write it.
+        return None
+    status = summary.get("status")
+    # A run that met its stopping condition is complete, even with fewer rounds.
+    is_complete = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
+    has_ended = (status in SUCCESS_STATUSES and is_complete) or (or_diverged and status == "diverged")
+    current, *by_name = list_current_and_legacy_hashes(keep_stored_node_count(folder, planned), inputs)
+    has_same_hash = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
+    if has_ended and has_same_hash and run_used_same_plugin_objects(summary.get("run"), planned.scenario):
+        if stored is not None:
+            _warn_of_misread_logits(stored, planned, summary)
+        return RunResult(folder, str(status), summary, was_reused=True)
+    return None
+
+
+def _warn_of_misread_logits(stored: StoredRun, planned: PlannedRun, summary: Summary) -> None:
+    # Loading the data and the model is slow, so it is done only for runs that are known to predict tokens.
+    if stored.metadata.behaviors.finds_class_axis_of_sequences or "test_perplexity" not in summary.get("final", {}):
+        return
+    if not isinstance(planned.scenario.model, CustomModel) or isinstance(planned.scenario.model, HuggingFace):
+        return
+    from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
+    from fedsim.engine.experiment.task_choice import TaskChoice
+
+    try:
+        with loading_saved_scenario(first_format=stored.metadata.first_format):
+            data = convert_data_for_model(planned.scenario, planned.scenario.load_data())
+            lines = list(TaskChoice(planned.scenario, data).find_stored_run_warnings())
+    except FedsimError as error:  # The files may exist only on the cluster.
+        lines = [f"cannot check which axis of the logits was read as the classes: {error}"]
+    for line in lines:
+        log.warning("%s: %s", stored.folder, line)
+
+
+def split_finished_and_pending_runs(
+    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
+) -> tuple[dict[int, RunResult], JobsByIndex]:
+    """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
+
+    Returns two dicts: the results of the finished runs, and the pending runs, ready to execute. Both are keyed by the
+    run's index in the list `plan`. If `overwrite` is True, all runs are pending.
+    """
+    finished = {}
+    jobs = {}
+    for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
+        if not overwrite and (result := find_finished_run(folder, planned)) is not None:
+            finished[index] = result
+        else:
+            jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite)
+    return finished, jobs
+
+
+def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, planned: PlannedRun) -> None:
+    """Check that a model's frozen (non-trainable) weights equal those of a saved run, before that run is reused."""
+    # Imported here, because only models with frozen weights need PyTorch in this process.
+    from fedsim.engine.experiment import build_experiment
+    from fedsim.engine.run.frozen_weights import check_frozen_weights
+
+    try:
+        with loading_saved_scenario():
+            experiment = build_experiment(planned.scenario, None, planned.inputs)
+    except FedsimError as error:  # The files may exist only on the cluster.
+        log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
+        return
+    for line in check_frozen_weights(folder, stored, experiment, "use another --out, or --overwrite"):
+        log.warning("%s: %s", folder, line)
+
+
+def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
+    """Return, for each planned run, the reason why an earlier run with the same settings cannot be reused.
+
+    A typical reason is that an input file has changed. The reason is an empty string if there is no earlier run, or if
+    the earlier run can be reused.
+    """
+    if not any(
+        run.inputs
+        or list_plugins_without_source_file(run.scenario)
+        or describe_numerical_fixes(run.scenario, OLDEST_FORMAT)
+        for run in plan
+    ):
+        return [""] * len(plan)
+    stored = list_stored_runs(parent)[::-1]
+
+    def previous(planned: PlannedRun) -> RunMetadata | None:
+        # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
+        same = (run for run in stored if run.folder_name_starts_with_label(planned))
+        return next(
+            (run.metadata for run in same if run.metadata.inputs is None or run.has_same_settings_as(planned)), None
+        )
+
+    return [_explain_why_run_is_repeated(previous(run), run) for run in plan]
+
+
+def _explain_why_run_is_repeated(note: RunMetadata | None, planned: PlannedRun) -> str:
+    if note is None:
+        return ""
+    if not run_used_same_plugin_objects(note.run, planned.scenario):
+        plugins = ", ".join(list_plugins_without_source_file(planned.scenario))
+        return f"{plugins}: has no source file, so it may have changed"
+    if note.inputs is None and planned.inputs:
+        return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
+    return "; ".join(
+        [
+            *describe_input_changes(note.inputs or (), planned.inputs),
+            *note.describe_bug_fixes_since_run(planned.scenario),
+        ]
+    )
+
+
+@contextmanager
+def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
+    """Create or reopen the output folder of a comparison or sweep, and lock it for the duration of a `with` block.
+
+    The warnings of its runs are shown when the block ends, each of them once.
+
+    Raises
+    ------
+    ScenarioError : the path is a file, a single run's folder, or a folder with unrelated contents.
+    LockedError : another process is running a study there.
+    """
+    path = Path("runs") / default if out is None else check_path_is_valid(resolve_path(out), "--out")
+    if path.exists() and not path.is_dir():
+        raise ScenarioError(f"--out {path}: is a file, not a folder; choose another path")
+    if path.is_dir():
+        if has_scenario(path):
+            raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
+        with suppress(*METADATA_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
+            STUDY_FORMAT.upgrade(json.loads((path / STUDY_METADATA_FILE).read_bytes()), path)
+        # A study that is killed right at its start leaves only these.
+        others = [item for item in path.iterdir() if item.name not in (LOCK_FILE, STUDY_METADATA_FILE, PLAN_FILE)]
+        if others and not any((path / name).exists() for name in STUDY_OUTPUTS) and not any(map(has_scenario, others)):
+            raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
+    with reporting_disk_errors(path):
+        path.mkdir(parents=True, exist_ok=True)
+    lock = RunFolder(path)
+    try:
+        # Workers of a killed study may still be saving.
+        wait_for_folder_locks(path, SHUTDOWN_TIMEOUT_S)
+        clean_up_after_killed_study(path)
+        atomic_write(path / STUDY_METADATA_FILE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
+        with keep_ray_session_open(), count_warnings():
+            yield path
+    finally:
+        lock.release()
+
+
+def clean_up_after_killed_study(path: Path) -> None:
+    """Remove the temporary files of a killed comparison or sweep, and write its buffered metrics to the database."""
+    remove_temporary_files(path)
+    for spool in path.glob(f"*/{SPOOL_FILE}"):
+        # Imported here, so that the database libraries load only if there are events to flush.
+        from fedsim.store.sink import write_spool_file_to_its_database
+
+        write_spool_file_to_its_database(spool)
+
+
+def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[object, ...]:
+    """Return all that a scenario's loaded data depends on."""
+    return (
+        scenario.data,
+        scenario.loss_target_kind,
+        scenario.validation,
+        scenario.pooled,
+        scenario.evaluate.shared_test,
+        scenario.seed,
+        scenario.folder,
+        [file for file in inputs if file.key[0] == "data"],
+    )
+
+
+class SequentialScenarioRunner:
+    """Run scenarios one after another. Use as a context manager.
+
+    All runs share one Ray session, which opens on first use. The last run's data is cached, so that consecutive runs
+    with the same seed load it only once.
+    """
+
+    def __init__(self, signals: StopSignals, max_hosts: int = 1) -> None:
+        self._signals = signals
+        self._max_hosts = max_hosts
+        self._stack = ExitStack()
+        self._session: tuple[str, RaySession] | None = None
+        self._data: tuple[Any, ClientData] | None = None
+        self._data_warnings: list[RunWarning] = []
+
+    def __enter__(self) -> SequentialScenarioRunner:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._close_ray_session()
+
+    def load_data(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> ClientData:
+        """Load a scenario's dataset. If the previous run used the same data, return the cached copy instead."""
+        files = [file for file in inputs if file.key[0] == "data"]
+        cache_key = identify_data(scenario, inputs)
+        if self._data is None or self._data[0] != cache_key:
+            self._data = None  # Free the old data first.
+            require_unchanged_input_files(files, since="since this run was planned")
+            self._data_warnings.clear()
+            with keep_warnings(self._data_warnings):
+                loaded = scenario.load_data()
+            require_unchanged_input_files(files)  # The files may have changed during loading.
+            self._data = (cache_key, loaded)
+        else:
+            repeat_warnings(self._data_warnings)
+        return self._data[1]
+
+    def run(
+        self,
+        scenario: Scenario,
+        folder: Path,
+        *,
+        overwrite: bool = False,
+        inputs: Sequence[HashedInputFile] | None = None,
+    ) -> RunResult:
+        """Run a scenario, and save its results in `folder`.
+
+        If the folder holds an interrupted run, that run is resumed, unless `overwrite` is set. `inputs` are the hashes
+        that the input files had when the run was planned. The run fails if a file has changed since then.
+
+        A `FedsimError` is reported in the result instead of being raised. Only an interrupt, such as Ctrl-C,
+        propagates.
+        """
+        return drive_run_to_completion(
+            self.run_pausing_each_round(scenario, folder, overwrite=overwrite, inputs=inputs)
+        )
+
+    def run_job(self, job: ExecutableRun) -> Suspendable[RunResult]:
+        """Execute one run of a study, as a generator that pauses before each round's local training.
+
+        The pauses let the caller train the clients of several runs in one batch. If an unexpected exception occurs, its
+        traceback is printed and the run is reported as failed.
+        """
+        steps = self.run_pausing_each_round(
+            job.scenario, job.folder, overwrite=job.overwrite, inputs=job.inputs, final_folder=job.final_folder
+        )
+        try:
+            return (yield from attribute_steps((job.final_folder or job.folder).name, steps))
+        except Exception as error:
+            traceback.print_exc()
+            message = f"{type(error).__name__}: {error}"
+            return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, message)
+
+    def run_pausing_each_round(
+        self,
+        scenario: Scenario,
+        folder: Path,
+        *,
+        overwrite: bool = False,
+        inputs: Sequence[HashedInputFile] | None = None,
+        final_folder: Path | None = None,
+    ) -> Suspendable[RunResult]:
+        """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
+        try:
+            hashed_inputs = hash_input_files(scenario) if inputs is None else inputs
+            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder)
+        except FedsimError as error:
+            if isinstance(error, ClusterLostError):
+                self._close_ray_session()  # The next run opens a new session.
+            summary = read_summary(folder)
+            status = "diverged" if isinstance(error, NonFiniteError) else "failed"
+            return RunResult(folder, status, summary, error.exit_code, str(error))
+        code = NonFiniteError.exit_code if run.status == "diverged" else 0
+        error_text = str(run.summary.get("reason") or "the global model is no longer finite") if code else ""
+        return RunResult(folder, run.status, run.summary, code, error_text)
+
+    def _run(
+        self,
+        scenario: Scenario,
+        folder: Path,
+        overwrite: bool,
+        inputs: Sequence[HashedInputFile],
+        final_folder: Path | None,
+    ) -> Suspendable[Run]:
+        from fedsim.engine.run.run import Run, open_existing_run, open_new_run
+
+        data = self.load_data(scenario, inputs)
+        common: Any = {
+            "signals": self._signals,
+            "data": data,
+            "ray": self._get_ray_session(scenario),
+            "destination": final_folder,
+        }
+        exists = has_scenario(folder)
+        if exists and not overwrite and _saved_run_used_same_python_plugins(folder, scenario):
+            try:
+                with ExitStack() as stack:
+                    # Python objects are resolved only while the scenario is being read.
+                    with use_python_objects_as_plugins(list_python_objects(scenario)):
+                        existing = stack.enter_context(open_existing_run(folder, **common))
+                    if isinstance(existing, Run):
+                        return existing
+                    return Run.from_session(existing, (yield from existing.run_as_pausable_generator()))
+            except NewerFormatError:
+                raise
+            except (NoCheckpointError, ScenarioError):
+                pass  # There is nothing to resume, so start from round 1.
+        scenario = with_shared_results_database(scenario, folder)
+        exists |= was_cut_off_at_start(folder)
+        with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
+            record_in_memory_plugins(session.run_id, scenario)
+            return Run.from_session(session, (yield from session.run_as_pausable_generator()))
+
+    def _get_ray_session(self, scenario: Scenario) -> RaySession | None:
+        engine = scenario.engine
+        if not isinstance(engine, RayEngine):
+            return None
+        if self._session is None or self._session[0] != engine.address:
+            from fedsim.backends.ray.session import open_ray_session
+
+            self._close_ray_session()  # A process can have only one Ray session.
+            opened = self._stack.enter_context(open_ray_session(engine.address, self._max_hosts))
+            self._session = (engine.address, opened)
+        return self._session[1]
+
+    def _close_ray_session(self) -> None:
+        self._session = None
+        self._stack.close()
+
+
+def _saved_run_used_same_python_plugins(folder: Path, scenario: Scenario) -> bool:
+    """Return whether the run stored in a folder used the same in-memory Python objects (plugins) as `scenario`."""
+    try:
+        return run_used_same_plugin_objects(RunMetadata.read(folder).run, scenario)
+    except METADATA_ERRORS:
+        return False
+
+
+def with_shared_results_database(scenario: Scenario, folder: Path) -> Scenario:
+    """Return a copy of a scenario that logs its metrics to the same results database as standalone runs do.
+
+    This is used for the runs of a comparison or sweep. For example, a run whose `folder` is `runs/my-sweep/run1` logs
+    to `runs/fedsim.db`. The scenario is returned unchanged if it already names a database, or if the comparison or
+    sweep has a database in its own folder.
+    """
+    parent = folder.absolute().parent
+    if scenario.metrics.store is not None or (parent / DATABASE_FILE).exists():
+        return scenario
+    while has_lock_file(parent):  # This folder is a study, which may be nested in another.
+        parent = parent.parent
+    return replace(scenario, metrics=replace(scenario.metrics, store=str(parent / DATABASE_FILE)))
+
+
+def estimate_max_worker_processes(scenarios: Sequence[Scenario]) -> int:
+    """Return the largest number of worker processes (hosts) that any of the scenarios needs, without loading data."""
+
+    def hosts(scenario: Scenario) -> int:
+        clients = scenario.num_clients or scenario.engine.nodes or 1
+        requested = scenario.count_hosts(clients)
+        return scenario.count_nodes(clients) if requested == "auto" else requested
+
+    return max(map(hosts, scenarios), default=1)

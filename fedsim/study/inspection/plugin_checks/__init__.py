@@ -1,0 +1,1 @@
+"""`fedsim check`: test a user's component. Start at `conformance.py`."""

@@ -1,0 +1,289 @@
+"""Train the trials that the searches of a comparison propose, batch by batch, and score them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from math import isfinite, isnan, nan
+from statistics import fmean
+
+import numpy as np
+
+from fedsim.analysis.frames import load_runs
+from fedsim.analysis.results.run_set import get_global_model_metric
+from fedsim.analysis.run_result import NOT_RUN, RunResult
+from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
+from fedsim.analysis.views.table import format_settings
+from fedsim.core import FedsimError
+from fedsim.core.behaviors import Behaviors
+from fedsim.metrics.catalog import MetricCatalog, read_catalog
+from fedsim.metrics.validity import is_measured
+from fedsim.scenario import Scenario
+from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.study.tuning.optimized_metric import choose_search_metric
+from fedsim.study.tuning.planning import TuningCandidate, TuningGrid
+from fedsim.study.tuning.searches import race
+from fedsim.study.tuning.searches.pattern import Point, find_edge_axes, find_open_axes, find_untried_steps, rank_points
+
+Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
+RACE_EVALUATIONS = 5
+"""A race averages up to this many evaluations, from the second half of a trial."""
+
+
+@dataclass
+class Trial:
+    """One run of a search."""
+
+    point: Point
+    run: PlannedRun
+    outcome: RunResult
+    _curves: dict[str, dict[int, float]] = field(default_factory=dict)
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the run was trained, and did not diverge."""
+        return not self.outcome.exit_code and self.outcome.status != NOT_RUN
+
+    def _resolve(self, metric: str) -> str:
+        return metric if metric in self.outcome.final else get_global_model_metric(metric)
+
+    def read_curve(self, metric: str) -> dict[int, float]:
+        """Return a metric's values by round."""
+        if self.outcome.curves is not None:
+            rounds, values = self.outcome.curves.get(self._resolve(metric), ((), ()))
+            # A record has NaN and infinity as text.
+            return dict(zip(rounds, map(float, values), strict=True))
+        _load_curves([self], metric)
+        return self._curves[metric]
+
+    def read_last(self, metric: str, count: int, after: int = 0) -> list[float]:
+        """Return the last values after a round, or none if the run did not finish."""
+        if not self.has_finished:
+            return []
+        if count == 1 and self._resolve(metric) in self.outcome.final:
+            return [float(self.outcome.final[self._resolve(metric)])]
+        return [value for round, value in self.read_curve(metric).items() if round > after][-count:]
+
+
+def _load_curves(trials: Sequence[Trial], metric: str) -> None:
+    """Read the curves that the trials lack. Opening the database costs more than reading many curves."""
+    missing = [trial for trial in trials if metric not in trial._curves]
+    if not missing:
+        return
+    rows = load_runs([trial.outcome for trial in missing], [*{trial._resolve(metric) for trial in missing}])
+    curves: dict[tuple[str, str], dict[int, float]] = {}
+    for run, name, round, value in rows.sort_values("round")[["run", "metric", "round", "value"]].to_numpy().tolist():
+        curves.setdefault((str(run), name), {})[round] = value
+    for trial in missing:
+        trial._curves[metric] = curves.get((str(trial.outcome.summary.get("run")), trial._resolve(metric)), {})
+
+
+@dataclass
+class TuningProgress:
+    """The trials so far of every method in one setting. `last` is the number of final evaluations to average."""
+
+    grid: TuningGrid
+    last: int
+    trials: list[Trial] = field(default_factory=list)
+
+    @property
+    def metric(self) -> str:
+        """The metric that chooses."""
+        return self.grid.request.metric or self._choose_default_metric(self.trials)
+
+    def _choose_default_metric(self, trials: Sequence[Trial]) -> str:
+        # One trial of each method, so that the choice does not change while the searches go on.
+        first = {trial.run.entry: trial.outcome for trial in reversed(trials) if trial.outcome.final}
+        behaviors = Behaviors.of_release(self.grid.request.release)
+        outcomes = [*first.values()] if behaviors.tunes_by_main_metric else [trial.outcome for trial in trials]
+        return choose_search_metric(outcomes, behaviors)
+
+    @property
+    def unfinished(self) -> set[str]:
+        """The methods with a trial outside the part of a card that was asked for. Nothing is chosen for them."""
+        return {trial.run.entry for trial in self.trials if trial.outcome.status == NOT_RUN}
+
+    def plan_batch(self) -> list[tuple[Point, PlannedRun]]:
+        """Return the next runs of all methods, ordered by seed."""
+        if not self.trials:
+            return self.grid.plan_first_batch()
+        if self.grid.num_trials is None:
+            return []
+        self._preload_curves()
+        batch = []
+        for label in self.grid.searches:
+            if label not in self.unfinished:
+                scores = self._read_scores(label)
+                for point in self.grid.propose(label, scores, self._read_scale(label)):
+                    batch += [(point, run) for run in self.grid.plan_trial(label, point, len(scores.get(point, ())))]
+        return sorted(batch, key=lambda pair: pair[1].scenario.seed)
+
+    def _preload_curves(self) -> None:
+        # Recorded trials carry their curves, and may have no ID.
+        stored = [trial for trial in self.trials if trial.has_finished and trial.outcome.curves is None]
+        if self.grid.request.races or self.last > 1:
+            _load_curves(stored, self.metric)
+
+    def _group_trials(self, label: str) -> dict[Point, list[Trial]]:
+        groups: dict[Point, list[Trial]] = {}
+        for trial in self.trials:
+            if trial.run.entry == label:
+                groups.setdefault(trial.point, []).append(trial)
+        return groups
+
+    def _list_finished(self, label: str) -> list[Trial]:
+        return [trial for trial in self.trials if trial.run.entry == label and trial.has_finished]
+
+    def _read_catalog(self, label: str) -> MetricCatalog:
+        # A method may return a metric that only another method's file declares.
+        return read_catalog(trial.outcome.summary for trial in (*self._list_finished(label), *self.trials))
+
+    def _choose_metric(self, label: str) -> str:
+        """Return `metric`, or the method's own default if it does not report that."""
+        metric = self.metric
+        own = self._list_finished(label)
+        may_differ = Behaviors.of_release(self.grid.request.release).tunes_by_own_metric
+        if own and self.grid.request.metric is None and not is_measured(metric, own[0].outcome.summary):
+            return self._choose_default_metric(own)
+        if not may_differ or not own or any(trial.read_last(metric, 1) for trial in own):
+            return metric
+        return self._choose_default_metric(own)
+
+    def _read_scale(self, label: str) -> race.Scale:
+        metric = self._choose_metric(label)
+        own = self._list_finished(label)
+        # Fine-tuning trains a personal model even in round 0.
+        is_trained = metric.startswith("personal_") and any(trial.run.scenario.personal_epochs for trial in own)
+        untrained = own[0].read_curve(metric).get(0, nan) if own and not is_trained else nan
+        catalog = self._read_catalog(label)
+        low, high = catalog.get_bounds(metric)
+        return race.Scale(untrained, high) if catalog.higher_is_better(metric) else race.Scale(-untrained, -low)
+
+    def _read_averaged(self, trial: Trial, metric: str) -> list[float]:
+        late = []
+        if self.grid.request.races and self.last == 1:
+            late = trial.read_last(metric, RACE_EVALUATIONS, after=trial.outcome.summary.get("rounds", 0) // 2)
+        return late or trial.read_last(metric, self.last)
+
+    def _read_values(self, trials: Sequence[Trial], metric: str) -> tuple[float, ...]:
+        return tuple(float(np.mean(self._read_averaged(trial, metric) or nan)) for trial in trials)
+
+    def _has_learned(self, label: str, trials: Sequence[Trial]) -> bool:
+        """Return False if the trials are known to score no better than their untrained models."""
+        metric = self._choose_metric(label)
+        scale = self._read_scale(label)
+        if isnan(scale.untrained) or not all(trial.has_finished for trial in trials):
+            return True
+        sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
+        scale = replace(scale, untrained=sign * fmean(trial.read_curve(metric).get(0, nan) for trial in trials))
+        # A model that predicts one class beats a random one by a few points. A loss may have a high floor instead.
+        margin = race.CHANCE if scale.perfect == 1 else 0.0
+        return not scale.measure_progress(sign * fmean(self._read_values(trials, metric))) <= margin
+
+    def _read_scores(self, label: str) -> dict[Point, list[float]]:
+        """Return the scores as the search sees them: higher is better, and the seeds of one trial are averaged."""
+        metric = self._choose_metric(label)
+        sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
+        width = self.grid.request.num_seeds
+        scores = {}
+        for point, trials in self._group_trials(label).items():
+            values = self._read_values(trials, metric)
+            scores[point] = [sign * sum(values[k : k + width]) / width for k in range(0, len(values), width)]
+        return scores
+
+    def summarize(self) -> tuple[GridSearchResults, dict[str, Scenario]]:
+        """Return the results, and each method's scenario with its best values."""
+        grid = self.grid
+        tried: list[TuningCandidateResult] = []
+        chosen: dict[str, TuningCandidate] = {}
+        open_keys: dict[str, tuple[str, ...]] = {}
+        edge_keys: dict[str, tuple[str, ...]] = {}
+        untried: dict[str, tuple[dict[str, float], ...]] = {}
+        verdicts = {}
+        metrics = {label: self._choose_metric(label) for label in grid.searches}
+        for label, search in grid.searches.items():
+            if label in self.unfinished:
+                continue
+            groups = self._group_trials(label)
+            scores = self._read_scores(label)
+            sign = 1 if self._read_catalog(label).higher_is_better(metrics[label]) else -1
+            results = {}
+            for point, trials in groups.items():
+                runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)
+                values = self._read_values(trials, metrics[label])
+                results[point] = [sign * value for value in values]
+                tried.append(TuningCandidateResult(label, search.name_values(point), values, runs))
+            if grid.request.races:
+                best = race.choose(search.space, scores)
+                edge_axes = race.list_edge_axes(search.space, scores)
+            else:
+                best = rank_points(results)[0]
+                edge_axes = find_edge_axes(search.space, scores, best)
+            open_axes = sorted({*edge_axes, *find_open_axes(search.space, scores, best)})
+            chosen[label] = search.build_candidate(best)
+            open_keys[label] = tuple(search.keys[k] for k in open_axes)
+            edge_keys[label] = tuple(search.keys[k] for k in edge_axes)
+            if not self._has_learned(label, groups[best]):
+                verdicts[label] = NOT_LEARNED
+                continue
+            is_bracketed = not open_axes and all(map(isfinite, scores[best]))
+            # A fixed grid has the spacing that the user asked for.
+            is_search = grid.request.budget is not None
+            if is_bracketed and is_search and (steps := find_untried_steps(search.space, scores, best)):
+                untried[label] = tuple({search.keys[k]: value} for k, value in steps)
+        counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
+        averaged = min(filter(None, counts), default=self.last)
+        summary = GridSearchResults(
+            metric=self.metric,
+            validation_fraction=grid.validation_fraction,
+            axes=grid.tuned_axes,
+            seeds=grid.seeds[: max((len(point.results) for point in tried), default=grid.request.num_seeds)],
+            grid_points=tuple(tried),
+            skip_reasons=grid.skip_reasons,
+            last=max(self.last, averaged),
+            num_averaged=averaged,
+            budget=grid.request.budget,
+            open_keys=open_keys,
+            edge_keys=edge_keys,
+            metrics={label: metric for label, metric in metrics.items() if metric != self.metric},
+            choices={label: candidate.values for label, candidate in chosen.items()},
+            verdicts=verdicts,
+            caveats=grid.caveats,
+            untried=untried,
+        )
+        return summary, {label: candidate.comparison_scenario for label, candidate in chosen.items()}
+
+
+def run_searches(settings: Sequence[TuningProgress], execute: Execute) -> None:
+    """Advance all searches together until they end, so that each batch has work for many cores.
+
+    Raises
+    ------
+    TuningError : a run failed for a reason other than divergence.
+    """
+    while batch := [(progress, *planned) for progress in settings for planned in progress.plan_batch()]:
+        runs = [run for _, _, run in batch]
+        outcomes = execute(runs)
+        _raise_if_runs_failed(runs, outcomes)
+        for (progress, point, run), outcome in zip(batch, outcomes, strict=True):
+            progress.trials.append(Trial(point, run, outcome))
+
+
+def _raise_if_runs_failed(runs: Sequence[PlannedRun], outcomes: Sequence[RunResult]) -> None:
+    failed = [(run, result) for run, result in zip(runs, outcomes, strict=True) if result.status == "failed"]
+    if failed:
+        lines = (f"tuning {name_trial(run)}, seed {run.scenario.seed}: {result.error}" for run, result in failed)
+        raise TuningError("\n".join(dict.fromkeys(lines)), max(result.exit_code for _, result in failed))
+
+
+def name_trial(run: PlannedRun) -> str:
+    """Name a trial by its method and its values."""
+    return f"{run.entry}, {format_settings(run.trial or {})}"
+
+
+class TuningError(FedsimError):
+    """Raised when some runs of hyperparameter tuning failed. Its exit code is the highest of theirs."""
+
+    def __init__(self, text: str, exit_code: int) -> None:
+        super().__init__(text)
+        self.exit_code = exit_code
