@@ -22,6 +22,11 @@ HERE = Path(__file__).resolve().parent
 RELEASES = HERE / "releases"
 
 
+def list_releases() -> list[str]:
+    """Return the frozen releases, the oldest first. As text, 0.10 would come before 0.2."""
+    return sorted((path.name for path in RELEASES.iterdir()), key=lambda name: [*map(int, name.split("."))])
+
+
 def check_out(commit: str, tree: Path, *, builds_library: bool = True) -> str:
     """Put the source of a commit into `tree`, make it look installed, and return its version."""
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[1], check=True, capture_output=True).stdout

@@ -25,14 +25,14 @@ from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core.errors import InputsChangedError
 from fedsim.metrics import METRICS
 from fedsim.metrics.spool import UndeliveredEventFile
-from fedsim.study.verify import verify
-from tests.compat.freeze import RELEASES
+from fedsim.study.inspection.verify import verify
+from tests.compat.freeze import RELEASES, list_releases
 from tests.compat.write_files import MORE_ROUNDS, ROUNDS, RUNS, fingerprint
 
 pytestmark = pytest.mark.slow
 
 Unpack = Callable[[str], Path]
-VERSIONS = sorted(path.name for path in RELEASES.iterdir())
+VERSIONS = list_releases()
 EXACT = ("exact", "schedule", "plugin", "stop")
 CORRECTED = ("fednova",)
 GOSSIP_COUNTS = ["bytes_up", "bytes_down", "bytes_exchanged", "messages"]

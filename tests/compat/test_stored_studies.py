@@ -14,20 +14,20 @@ import fedsim
 from fedsim.analysis.cards.files import read_card_json
 from fedsim.cli import main
 from fedsim.run_folder.metadata import RunMetadata
-from tests.compat.freeze import RELEASES
+from tests.compat.freeze import list_releases
 from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
 Unpack = Callable[[str], Path]
-VERSIONS = sorted(path.name for path in RELEASES.iterdir())
+VERSIONS = list_releases()
 each_release = pytest.mark.parametrize("release", VERSIONS)
 
 
 @pytest.fixture(autouse=True)
 def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     """Drawing takes longer than everything else here."""
-    monkeypatch.setattr("fedsim.study.compare.write_comparison_files", lambda found: None)
+    monkeypatch.setattr("fedsim.study.comparison.compare.write_comparison_files", lambda found: None)
 
 
 def run_ids() -> dict[Path, str]:
@@ -105,7 +105,7 @@ def test_the_record_of_a_tuned_card_replaces_its_runs(unpack: Unpack) -> None:
 
 
 @pytest.mark.usefixtures("quick_studies")
-@pytest.mark.parametrize("release", ["0.6", "0.7", "0.8", "0.9"])
+@pytest.mark.parametrize("release", ["0.6", "0.7", "0.8", "0.9", "0.10"])
 def test_an_interrupted_tuning_continues_with_the_trials_of_its_release(release, unpack: Unpack) -> None:
     def read_runs(study, pattern, field):
         return sorted(json.loads(path.read_text())[field] for path in study.glob(pattern))

@@ -79,6 +79,9 @@ DATED = BASE | {
 }
 ESTIMATING = {"name": "fedstale", "probabilities": "estimated"}
 SITES = {"dataset": "table", "path": "data/table.csv", "label": "y", "client": "site"}
+TEXTS = BASE | {"data": {"dataset": "./texts.py:load", "clients": 4}}
+PLAYED = {"kind": "trace", "file": "played.csv", "round_s": 3600, "columns": {"duration": "minutes_online"}}
+WEIGHTED = {"task": {"loss": {"kind": "./own.py:WeightedLoss"}}}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -164,6 +167,14 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "dated-log": DATED | {"strategy": ESTIMATING, "probe": {"every": 2, "draws": 4}},
         "dated-gossip": DATED | {"strategy": {"name": "gossip", "topology": {"kind": "ring"}}},
         "average": BASE | {"data": SITES, "server": {"average_rounds": 3}},
+    },
+    "0.10": {
+        "text": TEXTS | {"model": {"name": "huggingface", "path": "./gpt2", "head": "causal_lm"}},
+        "own-transformer": IMAGES | {"model": {"name": "./own.py:Transformer"}},
+        "weighted-loss": BASE | WEIGHTED,
+        "recent": BASE | {"strategy": {"name": "fedstale_recent"}},
+        "minutes": TOY | {"participation": PLAYED},
+        "ready": TOY | {"participation": TRACE | {"pace": "ready"}},
     },
 }
 """Scenarios by the first release that supports them."""
@@ -328,6 +339,35 @@ class Tokens(nn.Module):
         return self.head(self.lstm(self.embedding(x))[0][:, -1])
 """
 """Models that the native kernel of release 0.7 left to PyTorch."""
+OWN = """import torch
+from torch import nn
+
+
+class Transformer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed, self.head = nn.Linear(3, 16), nn.Linear(16, 2)
+        self.layer = nn.TransformerEncoderLayer(16, 2, 64, dropout=0.1, batch_first=True)
+
+    def forward(self, x):
+        return self.head(self.layer(self.embed(x.flatten(2).mT)).mean(1))
+
+
+class WeightedLoss(nn.CrossEntropyLoss):
+    def __init__(self):
+        super().__init__(weight=torch.arange(1.0, 11.0), reduction="none")
+"""
+"""A model that no fast kernel takes, with large dropout masks, and a loss with class weights for each example."""
+TEXT_DATA = """import numpy as np
+
+
+def load():
+    generator = np.random.default_rng(0)
+    mask = np.arange(24) < generator.integers(3, 25, (64, 1))
+    ids = generator.integers(2, 50, mask.shape) * mask
+    examples = {"input_ids": ids, "attention_mask": mask.astype(int)}, np.where(mask, ids, -100)
+    return {"train": examples, "test": examples}
+"""
 SYNCED = ("runs/trace", "runs/windows", "branches", "finished/tuned")
 TOKEN = "the-token-of-the-stored-service"
 
@@ -403,6 +443,21 @@ def write_inputs(release: str) -> None:
         write_logs(generator)
     if is_since(release, "0.9"):
         write_dated_log(generator)
+    if is_since(release, "0.10"):
+        Path("own.py").write_text(OWN)
+        rows = [f"{device},2024-03-04 0{device + hour}:00:00,120\n" for device in range(4) for hour in (0, 4)]
+        Path("played.csv").write_text("device,start,minutes_online\n" + "".join(rows))
+        write_text_model()
+
+
+def write_text_model() -> None:
+    import torch
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    Path("texts.py").write_text(TEXT_DATA)
+    torch.manual_seed(0)
+    config = GPT2Config(vocab_size=50, n_positions=24, n_embd=16, n_layer=2, n_head=2, bos_token_id=1, eos_token_id=1)
+    GPT2LMHeadModel(config).save_pretrained("gpt2")
 
 
 def write_dated_log(generator: np.random.Generator) -> None:
@@ -479,6 +534,14 @@ def write_studies(release: str) -> None:
         command("reproduce", scenario_file("tuned-card", TUNED_CARD), "--record", "card.jsonl", *serial)
     if is_since(release, "0.6"):
         write_interrupted_tuning(release)
+    if is_since(release, "0.10"):
+        pattern = TUNED | {"tune": {"budget": 8, "search": "pattern"}}
+        target = "--target", "test_accuracy=0.2"
+        command(
+            "compare", scenario_file("pattern", pattern), "--seeds", "2", "--out", "finished/pattern", *target, *serial
+        )
+        raced = TUNED | {"card": CARD["card"] | {"tune": {"budget": 8, "grid": {}, "trials": {}}}}
+        command("reproduce", scenario_file("raced-card", raced), "--record", "raced-card.jsonl", *serial)
     for path in [*Path().rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
             path.unlink()
