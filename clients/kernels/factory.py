@@ -93,7 +93,8 @@ class KernelFactory:
         plan = plan_text(self.config, self.work, self.module, self.data, self.loss)
         if plan is None or choice.kernel != "sequential":
             return choice
-        return replace(choice, reason=plan.describe(), text=plan)
+        uses_backward = choice.uses_backward or plan.uses_backward
+        return replace(choice, reason=plan.describe(), text=plan, uses_backward=uses_backward)
 
     def _choose_for_whole_model(self) -> KernelChoice:
         targets = TargetSpec.from_data(self.data)
@@ -210,9 +211,7 @@ class KernelFactory:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
             options["uses_backward"] = choice.uses_backward
             if choice.text is not None and choice.text.obstacle is None:
-                options["text"] = TextParts(
-                    module, find_input_fields(data), self.loss, choice.text, is_checkpointed=work.gradient_checkpointing
-                )
+                options["text"] = TextParts(module, find_input_fields(data), self.loss, choice.text)
             whole = kind(module, self.loss, *common, **options, hook_runner=runner)
             if self.features is None:
                 return whole

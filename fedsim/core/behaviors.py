@@ -291,6 +291,9 @@ class Behaviors:
     skips_padding: bool = since(
         "0.10", "A pretrained text model runs a batch in parts of similar length, which have their own dropout masks."
     )
+    recomputes_with_same_masks: bool = corrected_in(
+        "0.11", "A text model whose config.json turns on `gradient_checkpointing` is differentiated with its own masks."
+    )
     has_one_node_on_one_gpu: bool = since("0.8", "On one GPU, the default of `engine.nodes` is 1 instead of 4.")
     restores_moved_weights: bool = corrected_in(
         "0.8",

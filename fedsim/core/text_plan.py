@@ -15,6 +15,7 @@ class TextPlan:
     selects_logits : whether the output layer may run only on the tokens that have a target.
     packs_tokens : whether, on a CPU, the model's blocks may run on the real tokens alone.
     obstacle : why whole batches must run with their padding, or None.
+    uses_backward : whether only `loss.backward()` finds all of the model's gradients.
     """
 
     trimmed_sides: tuple[str, ...] = ()
@@ -22,6 +23,7 @@ class TextPlan:
     selects_logits: bool = False
     packs_tokens: bool = False
     obstacle: str | None = None
+    uses_backward: bool = False
 
     def describe(self) -> str:
         """Say which path the model takes.

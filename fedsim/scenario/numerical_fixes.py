@@ -6,14 +6,17 @@ them, and a study trains them again.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from fedsim.compat.name_clashes import has_misread_field
-from fedsim.core import PeerRule
+from fedsim.core import PeerRule, ScenarioError
 from fedsim.core.behaviors import CHANGES, Behaviors
+from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.traits import read_data_traits
+from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
 from fedsim.models.traits import read_model_traits
 from fedsim.participation.processes.all_of import AllOf
@@ -25,6 +28,7 @@ from fedsim.scenario.checks.features import has_dropouts, list_traces
 from fedsim.scenario.checks.idle_settings import find_zero_rate, walk_scenario
 from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
+from fedsim.scenario.client_hooks import list_client_hooks
 from fedsim.scenario.misread_inputs import (
     classified_masks,
     filled_gaps_with_one_median,
@@ -206,7 +210,25 @@ def _let_peers_leave_early(scenario: Scenario) -> bool:
     return is_timed_gossip and has_dropouts(scenario.effective_participation)
 
 
+def _recomputed_with_other_masks(scenario: Scenario) -> bool:
+    model = scenario.model
+    client = scenario.client
+    if not isinstance(model, HuggingFace) or model.head == "image_classification" or client.gradient_checkpointing:
+        return False
+    has_custom_loss = scenario.task is not None and scenario.task.loss is not None and scenario.task.loss.is_custom
+    has_step_hooks = any(overrides(hook, *STEP_METHODS) for hook in list_client_hooks(scenario))
+    is_padded = client.lane == 1 or has_custom_loss or has_step_hooks or not client.uses_built_in_training
+    if is_padded or get_requested_device(scenario.engine).startswith("cuda"):
+        return False
+    try:
+        config = (model.locate_files(scenario.folder).folder / "config.json").read_bytes()
+    except (ScenarioError, OSError):
+        return False
+    return re.search(rb'"gradient_checkpointing"\s*:\s*true', config) is not None
+
+
 IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
+    "recomputes_with_same_masks": _recomputed_with_other_masks,
     "counts_time_on_log": _ignored_waiting,
     "peers_stay_for_messages": _let_peers_leave_early,
     "shifts_copies_by_weeks": shifted_copies_by_days,
@@ -244,6 +266,8 @@ IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
     "normalizes_fednova_steps": _is_fednova_without_plain_sgd,
 }
 """For a behavior, whether a scenario had wrong results without it."""
+_CAME_WITH = {"recomputes_with_same_masks": "skips_padding"}
+"""For a correction, the behavior that brought its fault. Runs from before that were right."""
 CORRECTED_COUNTS: dict[str, tuple[str, ...]] = {
     "solves_spectral_gap": ("spectral_gap",),
     "bounds_pld_rounding": ("dp_epsilon", "dp_epsilon_mean", *(f"dp_epsilon_by_tenth.{k}" for k in range(1, 11))),
@@ -254,7 +278,9 @@ CORRECTED_COUNTS: dict[str, tuple[str, ...]] = {
 
 def _list_missed_corrections(scenario: Scenario, first_format: int) -> list[str]:
     behaviors = Behaviors.of_format(first_format)
-    return [name for name, affects in IS_AFFECTED.items() if not getattr(behaviors, name) and affects(scenario)]
+    predates_fault = {name for name, cause in _CAME_WITH.items() if not getattr(behaviors, cause)}
+    missed = [name for name in IS_AFFECTED if not getattr(behaviors, name) and name not in predates_fault]
+    return [name for name in missed if IS_AFFECTED[name](scenario)]
 
 
 def describe_numerical_fixes(scenario: Scenario, first_format: int) -> list[str]:

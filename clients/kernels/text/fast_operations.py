@@ -12,7 +12,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from fedsim.clients.kernels.text.dropout import attend, drop_out
-from fedsim.clients.kernels.text.frozen_products import FrozenProducts
+from fedsim.clients.kernels.text.frozen_products import FrozenProducts, can_use_onednn
 
 
 def use_fast_operations(
@@ -29,7 +29,7 @@ class _FastOperations(TorchFunctionMode):
             functional.dropout: drop_out,
             functional.scaled_dot_product_attention: attention,
         }
-        if torch.backends.cpu.get_cpu_capability() == "AVX512" and torch.backends.mkldnn.is_available():  # type: ignore[no-untyped-call]
+        if torch.backends.cpu.get_cpu_capability() == "AVX512" and can_use_onednn():
             self._replacements |= {functional.linear: products.linear, torch.addmm: products.addmm}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -35,6 +36,22 @@ class _Packed:
 
 _packed_in_process: WeakValueDictionary[_View, _Packed] = WeakValueDictionary()
 """The modules of a process share their frozen weights, and so these copies."""
+
+
+@cache
+def can_use_onednn() -> bool:
+    """Return whether this PyTorch has the private operators for oneDNN, and whether they give the plain product."""
+    generator = torch.Generator().manual_seed(0)
+    x, weight, bias = (torch.randn(shape, generator=generator) for shape in [(2, 3, 40), (24, 40), (24,)])
+    try:
+        products = [
+            apply_onednn_linear(x, form, bias)
+            for matrix in (weight, weight.T.contiguous().T)
+            for form in (matrix, pack_onednn_weight(matrix))
+        ]
+        return all(torch.allclose(product, x @ weight.T + bias, atol=1e-4) for product in products)
+    except (AttributeError, RuntimeError, TypeError):
+        return False
 
 
 class FrozenProducts:

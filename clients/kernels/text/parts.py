@@ -60,8 +60,6 @@ class TextParts:
         loss: Loss,
         plan: TextPlan,
         max_texts: int | None = None,
-        *,
-        is_checkpointed: bool = False,
     ) -> None:
         self._module: Any = module
         self._fields = fields
@@ -69,7 +67,6 @@ class TextParts:
         self._loss = loss
         self._max_texts = max_texts
         self._products = FrozenProducts(module)
-        self._is_checkpointed = is_checkpointed
         self._trimmer = HeapTrimmer()
         self.plan = plan
         self.predicts_tokens = isinstance(loss, TokenCrossEntropy)
@@ -87,13 +84,17 @@ class TextParts:
             with self._speed_up(part):
                 loss = self._compute_loss(part, y, precision)
             loss = loss * shares[part.rows].sum()
-            # With checkpointed activations, the backward pass repeats the forward pass.
-            with self._speed_up(part) if self._is_checkpointed else nullcontext():
-                return loss.detach().float(), compute_gradients(loss, weights)
+            return loss.detach().float(), self.differentiate(part, loss, weights)
 
         total = add_up_gradients(map(differentiate, self.split(x, y)), x.device)
         self._trimmer.end_step()
         return total
+
+    def differentiate(self, part: Part, loss: Tensor, weights: Sequence[Tensor]) -> Gradients:
+        """Return the gradients of a loss on the outputs of `run_fast`."""
+        # Any model may repeat its forward pass here, and must then meet the same operations.
+        with self._speed_up(part):
+            return compute_gradients(loss, weights)
 
     def _compute_loss(self, part: Part, y: Tensor, precision: str) -> Tensor:
         output = compute_model_output(self.run, part, precision)

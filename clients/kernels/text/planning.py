@@ -1,7 +1,8 @@
 """Find out what a text model may skip, by comparing it with itself on one padded batch.
 
 The batch has the data's longest text, and a short one for each side on which the data are padded. Removing left padding
-shifts GPT-2's positions, for example, while Llama sees only their differences.
+shifts GPT-2's positions, for example, while Llama sees only their differences. A second, short batch tries the
+backward pass with dropout.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from fedsim.clients.kernels.text.backward_trial import can_train_in_parts, needs_backward
 from fedsim.clients.kernels.text.parts import TextParts
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX, find_input_fields
@@ -46,17 +48,54 @@ def plan_text(
         return None
     if work.text_plan is not None:
         return work.text_plan
+    device = next(module.parameters()).device
+    plan = _plan_forward_pass(config, work, module, data, loss, device)
+    with suppress(Exception), trial_run(module, device), torch.enable_grad():
+        return _try_backward_pass(plan, module, data, loss, device)
+    return TextPlan(obstacle=plan.obstacle or "the model fails on a trial batch")
+
+
+def _plan_forward_pass(
+    config: HuggingFace,
+    work: LocalTrainingConfig,
+    module: nn.Module,
+    data: ClientData,
+    loss: Loss,
+    device: torch.device,
+) -> TextPlan:
     if work.lane == 1:
         return TextPlan(obstacle="client.lane is 1")
     if loss.is_custom or loss.couples_examples or (config.head == "causal_lm") != (type(loss) is TokenCrossEntropy):
         return TextPlan(obstacle="the loss may need them")
     if any(isinstance(layer, torch_private.BatchNorm) for layer in module.modules()):
         return TextPlan(obstacle="the model has batch normalization")
-    device = next(module.parameters()).device
     # Some models reject made-up texts, or run only on a GPU.
     with suppress(Exception), torch.no_grad(), trial_run(module, device), evaluation_mode([module]), _InFloat32():
         return _try_plans(module, data, loss, device)
     return TextPlan(obstacle="the model fails on a trial batch")
+
+
+def _try_backward_pass(
+    plan: TextPlan, module: nn.Module, data: ClientData, loss: Loss, device: torch.device
+) -> TextPlan:
+    """Return the plan if the model also trains with it, and otherwise a slower one."""
+    x, is_real, sides = _build_trial_batch(module, data, most_tokens=2 * _SHORT_TOKENS)
+    # Without padding, the texts have their full length, and one is enough.
+    rows = slice(None if sides else 1)
+    x = x[rows].to(device)
+    if plan.obstacle is None:
+        y = _choose_targets(is_real[rows]).to(device)
+        for candidate in dict.fromkeys([plan, replace(plan, packs_tokens=False)]):
+            if can_train_in_parts(module, TextParts(module, find_input_fields(data), loss, candidate), x, y):
+                return candidate
+        plan = TextPlan(obstacle="the model's backward pass fails the trial")
+    return replace(plan, uses_backward=needs_backward(module, x[-1:]))
+
+
+def _choose_targets(is_real: Tensor) -> Tensor:
+    """Give the last tokens of each text a target."""
+    is_last = is_real.flip(1).cumsum(1).flip(1) <= _TARGETS
+    return torch.where(is_real & is_last, 0, IGNORE_INDEX)
 
 
 def _try_plans(module: nn.Module, data: ClientData, loss: Loss, device: torch.device) -> TextPlan:
@@ -66,9 +105,7 @@ def _try_plans(module: nn.Module, data: ClientData, loss: Loss, device: torch.de
             weight.copy_(0.02 * torch.randn(weight.shape))
     x, is_real, sides = _build_trial_batch(module, data)
     x = x.to(device)
-    # The last tokens of each text get a target.
-    is_last = is_real.flip(1).cumsum(1).flip(1) <= _TARGETS
-    y = torch.where(is_real & is_last, 0, IGNORE_INDEX).to(device)
+    y = _choose_targets(is_real).to(device)
     padded = module(x)
     predicts_tokens = isinstance(loss, TokenCrossEntropy)
     expected = list(padded)
@@ -122,8 +159,13 @@ def _agree(found: Tensor, expected: Tensor) -> bool:
     return bool((found - expected).norm() <= TOLERANCE * scale.norm())
 
 
-def _build_trial_batch(module: Any, data: ClientData) -> tuple[Tensor, Tensor, tuple[str, ...]]:
-    """Return the batch, the mask of its real tokens, and the sides on which the data are padded."""
+def _build_trial_batch(
+    module: Any, data: ClientData, most_tokens: int | None = None
+) -> tuple[Tensor, Tensor, tuple[str, ...]]:
+    """Return the batch, the mask of its real tokens, and the sides on which the data are padded.
+
+    If the data are padded, `most_tokens` shortens the longest text.
+    """
     from fedsim.models.pretrained.loading import find_pad_id
 
     fields = find_input_fields(data)
@@ -137,16 +179,18 @@ def _build_trial_batch(module: Any, data: ClientData) -> tuple[Tensor, Tensor, t
     longest = int(masks.sum(axis=1).argmax())
     row = arrays[0][longest] if longest < len(data.x) else arrays[1][longest - len(data.x)]
     real = np.flatnonzero(masks[longest])
-    # The short text keeps both ends, where the special tokens are.
-    count = max(1, min(_SHORT_TOKENS, len(real) - 1))
-    short = np.append(real[: count - 1], real[-1])
+    cuts = {number: (side, max(1, min(_SHORT_TOKENS, len(real) - 1))) for number, side in enumerate(sides, start=1)}
+    if most_tokens is not None:
+        cuts[0] = sides[0], min(most_tokens, len(real))
     x = np.tile(row, (1 + len(sides), 1))
     width = masks.shape[1]
     for field in fields.fields:
         if field.shape[:1] != (width,):
             continue
         tokens = row[fields.columns[field.name]].reshape(width, -1)
-        for number, side in enumerate(sides, start=1):
+        for number, (side, count) in cuts.items():
+            # A shortened text keeps both ends, where the special tokens are.
+            short = np.append(real[: count - 1], real[-1])
             padded = np.full_like(tokens, find_pad_id(module.config) if field.name == "input_ids" else 0)
             padded[slice(count) if side == "right" else slice(-count, None)] = tokens[short]
             x[number, fields.columns[field.name]] = padded.ravel()
