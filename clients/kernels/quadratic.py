@@ -118,7 +118,7 @@ class QuadraticKernel:
                 losses += 0.5 * curvature[:, 0] * (offset * offset).sum(axis=1)
                 gradient = curvature * offset
             else:
-                hooked = _HookedStep(hooks, step + 1, settings.rate, local, noise, active)
+                hooked = _HookedStep(hooks, step + 1, settings.rate, local, noise, steps)
                 gradient = hooked.compute_gradient(local)
                 noise = None
                 losses += hooked.losses
@@ -181,16 +181,18 @@ class _HookedStep:
     """One local step of the active clients of a lane, computed with autograd so that step hooks can change it."""
 
     def __init__(
-        self, hooks: LaneHooks, number: int, lr: float, local: Matrix, noise: Matrix | None, active: Ids
+        self, hooks: LaneHooks, number: int, lr: float, local: Matrix, noise: Matrix | None, steps: Ids
     ) -> None:
         self._hooks = hooks
         self._noise = noise
         self.losses = np.zeros(len(local))
         only = np.zeros(1, np.int64)
         self._steps = {}
-        for row in active.tolist():
+        for row in np.flatnonzero(steps >= number).tolist():
             batch = hooks.runner.read_examples(int(hooks.clients[row]), only, 0, number)
-            self._steps[row] = hooks.begin_step(row, number, lr, batch, only, partial(self._place_model, local, row))
+            get_model = partial(self._place_model, local, row)
+            is_last = number == int(steps[row])
+            self._steps[row] = hooks.begin_step(row, number, lr, batch, only, get_model, is_last=is_last)
 
     def compute_gradient(self, points: Matrix) -> Matrix:
         gradients = np.zeros(points.shape)

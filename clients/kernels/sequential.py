@@ -254,7 +254,8 @@ class SequentialKernel:
             if hooks is not None and model is not None:
                 model.key = key
                 positions = batches.positions[row, number - 1]
-                step = hooks.begin_step(row, number, settings.rate, (x, y), positions, lambda: model)
+                is_last = number == int(batches.steps[row])
+                step = hooks.begin_step(row, number, settings.rate, (x, y), positions, lambda: model, is_last=is_last)
                 x = step.x
                 y = step.y
                 if hooks.changes_gradients or not len(x):

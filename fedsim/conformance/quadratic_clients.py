@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import LocalStep, TrainingAdjustments
+from fedsim.conformance.quadratic_steps import GradientHooks, NeedsNetworkError, runs_on_quadratics
+from fedsim.core import ClientHookInputs, ClientHooks, LocalStep, TrainingAdjustments
 from fedsim.core.aggregation_requests import DELTA, Vector
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Ids
@@ -24,14 +26,15 @@ class QuadraticLane:
     steps: Ids
     buffers: None = None
     personal_state: None = None
-    reports: None = None
+    reports: Mapping[str, Rows] | None = None
 
 
 @dataclass(frozen=True)
 class QuadraticClients:
     """Clients that take `steps` steps of gradient descent on k_i / 2 ||w - c_i||^2.
 
-    Hooks that are written in PyTorch, such as `adjust_loss`, have no effect here.
+    Of the hooks that are written in PyTorch, `adjust_gradient` runs if its class also has `after_training` and needs no
+    network. The others have no effect here.
     """
 
     centers: Vector
@@ -70,6 +73,19 @@ class QuadraticClients:
 
     def train(self, params: Vector, clients: Ids, adjustments: TrainingAdjustments) -> QuadraticLane:
         """Train the clients from `params`."""
+        if step_hooks := [(hook, inputs) for hook, inputs in adjustments.step_hooks if runs_on_quadratics(hook)]:
+            # `fedsim check` also runs the rule with a network, where a true error is reported.
+            with suppress(NeedsNetworkError):
+                return self._descend(params, clients, adjustments, step_hooks)
+        return self._descend(params, clients, adjustments, ())
+
+    def _descend(
+        self,
+        params: Vector,
+        clients: Ids,
+        adjustments: TrainingAdjustments,
+        step_hooks: Sequence[tuple[ClientHooks, ClientHookInputs]],
+    ) -> QuadraticLane:
         shape = (len(clients), len(params))
         lr = self.lr * adjustments.lr_factor
         start = np.broadcast_to(params if adjustments.start is None else adjustments.start, shape)
@@ -77,9 +93,12 @@ class QuadraticClients:
         trains = np.full(shape, not adjustments.frozen) & (True if adjustments.mask is None else adjustments.mask)
         local = np.array(start)
         losses = np.zeros(len(clients))
-        for _ in range(self.steps):
+        hooks = GradientHooks(step_hooks, start, {})
+        for number in range(1, self.steps + 1):
             gradient = self.compute_full_gradients(local, clients)
             losses += 0.5 * (gradient * (local - self.centers[clients])).sum(axis=1) / self.steps
+            if step_hooks:
+                gradient = hooks.adjust(gradient, local, number, lr, is_last=number == self.steps)
             if adjustments.on_step is not None:
                 rows = np.arange(len(clients))
                 step = LocalStep(rows, local.copy(), lr, lambda at: self.compute_full_gradients(at, clients))
@@ -87,7 +106,7 @@ class QuadraticClients:
             pull = adjustments.proximal_mu * (local - start) + adjustments.decay * local
             local -= lr * (gradient + pull + shift) * trains
         deltas = local - (start if adjustments.delta_from_start else params)
-        return QuadraticLane(clients, deltas, losses, np.full(len(clients), self.steps))
+        return QuadraticLane(clients, deltas, losses, np.full(len(clients), self.steps), reports=hooks.reports or None)
 
 
 @dataclass

@@ -28,6 +28,7 @@ NEEDS: Mapping[str, str] = {
     "planned_cohorts": "the schedule in advance",
     "common_start": "clients that start from the global model",
     "gradients": "local steps that fedsim takes itself",
+    "plain_sgd": "local steps that move the model by the round's learning rate times the gradient",
     "step_counts": "each client's number of local steps",
     "client_losses": "losses that fedsim computes on the clients' data",
     "examples": "training examples that fedsim can read",

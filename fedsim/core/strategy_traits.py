@@ -45,6 +45,8 @@ class StrategyTraits(NamedTuple):
     proximal_mu: float | None = None
     server_noise: float = 0.0
     tracking: bool = False
+    sends_one_gradient: bool = False
+    """True if an update is one step long, however many steps its client has taken."""
 
     @property
     def divides_by_participants(self) -> bool:

@@ -63,6 +63,10 @@ class TrainingStep(Prediction, Protocol):
         """The number of this step in the round, from 1."""
 
     @property
+    def is_last(self) -> bool:
+        """Whether this is the client's last step of the round, or of a phase of personalized training."""
+
+    @property
     def lr(self) -> float:
         """The step's learning rate."""
 

@@ -67,6 +67,7 @@ from fedsim.server.held_out_clients import renumber_cohort, renumber_options
 from fedsim.server.lora_probe import LoraUpdateDistanceMeasure, embed_lora_updates_as_vectors, zero_frozen_lora_factor
 from fedsim.strategies import get_catalog
 from fedsim.strategies.fedstale_recent import FedStaleRecent
+from fedsim.strategies.focus import Focus
 from fedsim.strategies.shorthands.base import FedAvgVariant
 
 OWN_STRATEGY_TAG = "this"
@@ -91,6 +92,8 @@ def list_strategies_probed_by_default(
         if issubclass(rule, FedAvgVariant):  # It aggregates like fedavg, which is already in the family.
             continue
         if rule is FedStaleRecent:  # A further member would change the metrics of existing scenarios.
+            continue
+        if rule is Focus:  # Its clients send other updates than those that all probed rules share.
             continue
         if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required_rule_option, fields(rule))):
             continue

@@ -150,7 +150,7 @@ def test_default_strategies_include_every_linear_rule() -> None:
     assert {"fedbuff", "ace"} <= shown.keys() - list_strategies_probed_by_default({}).keys()
     # Left out are the variants of fedavg that change local training, and the nonlinear rules.
     short = {module.name for module in iter_modules(shorthands.__path__)}
-    short |= {"moon", "fedlc", "fedrs", "fedntd", "feddecorr", "fedsam", "fedcm"}
+    short |= {"moon", "fedlc", "fedrs", "fedntd", "feddecorr", "fedsam", "fedcm", "focus"}
     others = {name for name, kind in get_catalog().items() if name in short or not getattr(kind, "linear", False)}
     assert {"scaffold", "feddyn", "fedexp", "mimic"} < others
     others.add("fedstale_recent")  # It would change the metrics of existing scenarios.

@@ -51,6 +51,7 @@ USUAL = {("ifca", "apfl"), ("privacy", "fedbn"), ("error feedback", "fedrep"), (
 def list_pairs():
     """Pair each case with the empty server model of `local`, and with one of the other methods in turn."""
     pairs = {(name, method) for k, name in enumerate(SECTIONS) for method in ("local", METHODS[1 + k % 8])}
+    pairs -= {("focus", "apfl"), ("focus", "pfedme")}  # They take no plain steps.
     return [pytest.param(*pair, marks=() if pair in USUAL else pytest.mark.full) for pair in sorted(pairs | USUAL)]
 
 

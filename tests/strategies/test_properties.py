@@ -59,7 +59,7 @@ FORMS: dict[str, Rule] = {
 LINEAR = {
     name: rule for name, rule in FORMS.items() if rule.linear and rule.get_correction() is None and name not in PROXIMAL
 }
-EXTRAPOLATING = {"fedexp", "fedacg", "qfedavg"}
+EXTRAPOLATING = {"fedexp", "fedacg", "qfedavg", "focus"}
 """Rules whose steps are longer or shorter than FedAvg's even with full participation."""
 each_form = pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS.keys())
 some_forms = pytest.mark.parametrize(

@@ -229,7 +229,8 @@ class Client:
             self._model.derive_key = partial(self._derive_key, number)
             self._model.rate = rate = self._lane.settings.for_local_step(number).rate
             positions = self._lane.batches.positions[self._row, number - 1]
-            step = hooks.begin_step(self._row, number, rate, batch, positions, lambda: self._model)
+            is_last = number == len(self._sizes)
+            step = hooks.begin_step(self._row, number, rate, batch, positions, lambda: self._model, is_last=is_last)
             yield (
                 step
                 if hooks.changes_gradients or not self._model.accepts(step.x)

@@ -69,9 +69,11 @@ class LaneHooks(LaneInputs):
         batch: tuple[Tensor, Tensor],
         positions: Positions,
         get_model: Callable[[], StepModel],
+        *,
+        is_last: bool | None = None,
     ) -> Step:
         """Return a client's step, with the batch that the hooks have made."""
-        step = Step(self, row, number, lr, *batch, positions[: len(batch[0])], get_model)
+        step = Step(self, row, number, lr, *batch, positions[: len(batch[0])], get_model, known_is_last=is_last)
         if self.batch_hooks:
             self._seed_generators(step, "batch hooks")
             step.run_batch_hooks(self.batch_hooks)

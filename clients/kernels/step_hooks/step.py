@@ -71,6 +71,7 @@ class Step:
     is_vmapped: bool = False
     losses: list[Tensor] = field(default_factory=list)
     task_loss: Tensor | None = None
+    known_is_last: bool | None = None
 
     def copy_with(self, **changes: Any) -> Step:
         """Like `dataclasses.replace`, which is too slow for several calls in every step."""
@@ -261,6 +262,14 @@ class Step:
     def round(self) -> int:
         rounds = self.lane.rounds
         return rounds if isinstance(rounds, int) else int(rounds[self._get_single_row()])
+
+    @property
+    def is_last(self) -> bool:
+        if self.known_is_last is None:
+            # The clients inside vmap differ in this, or a user's loop takes the steps.
+            self._get_single_row()
+            raise ValueError("step.is_last is unknown, because client.work decides when training ends")
+        return self.known_is_last
 
     @property
     def batch_size(self) -> int:

@@ -59,6 +59,7 @@ class HookedStepper:
         self._general_step = add_callback(self._step_with_autograd)
         self._number = 0
         self._sizes = batches.batch_sizes.select_clients(order).tolist()
+        self._step_counts = batches.steps.tolist()
         self._model = ModuleModel(
             runner.module, runner.recorder, is_custom=runner.is_custom, may_move_weights=runner.can_vmap
         )
@@ -90,6 +91,7 @@ class HookedStepper:
                     (batch.x[k, :size].clone(), batch.y[k, :size].clone()),
                     self._batches.positions[row, number - 1],
                     self._make_loader(stacked, k),
+                    is_last=number == self._step_counts[row],
                 )
                 for k, (row, size) in enumerate(zip(self._rows, sizes, strict=False))
             ]
@@ -164,10 +166,12 @@ class HookedStepper:
         if not self._may_vmap or hooks.replaces_gradient or len(group) < MIN_VMAP_CLIENTS or not len(steps[0].x):
             return None
         runner = hooks.runner
+        is_last = steps[0].is_last if len({step.is_last for step in steps}) == 1 else None
 
         def differentiate(row: Tensor, params: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor, Reports]:
             model = FunctionalModel(runner.module, runner.recorder, runner.layout, params, is_vmapped=True)
             step = Step(hooks, row, steps[0].number, steps[0].lr, x, y, None, lambda: model, is_vmapped=True)
+            step.known_is_last = is_last
             return *step.compute_gradient(hooks.gradient_hooks), step.reports
 
         rows = [self._rows[k] for k in group]

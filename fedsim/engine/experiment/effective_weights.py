@@ -9,6 +9,7 @@ import numpy as np
 from fedsim.core import ClientDots, Cohort, Dot, Population, Rule
 from fedsim.core.aggregation_requests import Vector, create_sums_for_empty_round
 from fedsim.core.contracts import Parameters
+from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_coefficients import compute_client_update_coefficients, start_without_updates
 from fedsim.server.influence import add_influence, measure_work, store_work
 from fedsim.server.lr_rescaling import record_training_rounds
@@ -45,6 +46,7 @@ def predict_effective_weights(
     total = np.zeros(population.num_clients)
     last_seen = np.zeros(population.num_clients, np.int64)
     stored_work = None
+    counts_work = read_traits(rule).sends_one_gradient is not True
     for cohort in cohorts:
         requests = rule.ask(state, cohort)
         if any(isinstance(request, Dot | ClientDots) for request in requests.values()):
@@ -55,7 +57,7 @@ def predict_effective_weights(
             if rates is None
             else coefficients.rescale_stored_updates(compute_rescaling_factors(rates, last_seen, cohort.round))
         )
-        work = measure_work(population, cohort)
+        work = measure_work(population, cohort) if counts_work else None
         total = add_influence(total, coefficients, cohort.clients, work, last_seen, stored_work)
         stored_work = store_work(stored_work, cohort.clients, work, population.num_clients)
         last_seen = record_training_rounds(last_seen, cohort)

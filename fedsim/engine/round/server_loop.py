@@ -15,6 +15,7 @@ from fedsim.backends.grid import CollectedReplies, RoundWork
 from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState
 from fedsim.core.state_serialization import SAVED_AS
+from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.round.feature import RoundRecord
 from fedsim.engine.round.loop import CompletedRound, PendingEvaluation, RoundLoop
 from fedsim.engine.round.metrics import RunTotals, compute_round_metrics
@@ -134,6 +135,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     @cached_property
     def _counts_work(self) -> bool:
         experiment = self.experiment
+        if read_traits(experiment.scenario.strategy.rule).sends_one_gradient is True:
+            return False
         differs = experiment.partial_work is not None or has_unequal_steps(experiment.population)
         return differs and experiment.behaviors.counts_local_work
 

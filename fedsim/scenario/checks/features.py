@@ -12,7 +12,7 @@ from functools import cached_property
 from inspect import signature
 from typing import Any
 
-from fedsim.core import ClientHooks, Rule, Strategy
+from fedsim.core import ClientHooks, LocalTrainingConfig, Rule, Strategy
 from fedsim.core.client_hooks import overrides
 from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
@@ -106,6 +106,17 @@ def _is_nonlinear(strategy: Strategy) -> bool:
 
 def _works_with_server(hook: Any) -> bool:
     return overrides(hook, "mask_parameters", "declare_uploads") or hook.needs_fisher or hook.trains_offline
+
+
+def _changes_step_length(client: LocalTrainingConfig) -> bool:
+    has_rate_per_step = client.schedule is not None and client.schedule.by == "step"
+    return client.optimizer != "sgd" or bool(client.momentum) or client.clip_norm is not None or has_rate_per_step
+
+
+def _may_take_own_steps(personal: PersonalMethod | None) -> bool:
+    if personal is None or personal.method in ("ditto", "fedrep"):
+        return False
+    return type(personal).train is not PersonalMethod.train
 
 
 def _get_lora_method(model: Model) -> Any:
@@ -311,6 +322,13 @@ CLIENT_FEATURES = (
         needs=("gradients",),
     ),
     Feature(
+        "`client.momentum`, `client.clip_norm`, a schedule by step, or an optimizer other than `sgd`",
+        _changes_step_length,
+        lacks={"plain_sgd": "changes the steps"},
+        name="the clients' optimizer",
+        remedy="use sgd, without client.momentum, client.clip_norm or a schedule by step",
+    ),
+    Feature(
         "a custom `client.objective`",
         lambda client: client.objective is not None and not isinstance(client.objective, Objective),
         ("client", "objective"),
@@ -416,6 +434,12 @@ CLIENT_FEATURES = (
         needs=("gradients",),
         name="{personal.method}",
         remedy="use the built-in training, or the method local, fedper, lg or fedbn",
+    ),
+    Feature(
+        "personalization with steps of its own",
+        _may_take_own_steps,
+        lacks={"plain_sgd": "takes gradients at other models"},
+        name="{personal.method}",
     ),
     Feature(
         "`personal.every_round`",

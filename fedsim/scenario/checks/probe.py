@@ -83,6 +83,8 @@ def check_additional_probed_strategies(probe: ProbeConfig) -> ProblemIterator:
             reason = "has no server update to probe"
         elif not rule.linear:
             reason = "is not linear in the clients' updates, which probe.family requires; remove it from the list"
+        elif read_traits(rule).sends_one_gradient is True:
+            reason = "sends a gradient instead of the clients' usual updates"
         elif rule.get_correction() is not None:
             reason = "uses a drift correction, which would change the clients' updates"
         elif not _has_plugin(rule) and _rule_needs_update_dot_products(rule):

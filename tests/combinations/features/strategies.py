@@ -39,6 +39,7 @@ STRATEGIES = {
     "feddyn": strategy("feddyn", alpha=0.1),
     "fedstale": strategy("fedstale", probabilities="estimated"),
     "fedstale_recent": strategy("fedstale_recent", max_age=2),
+    "focus": strategy("focus", server_lr=0.25),
     "fedstale-auto": strategy("fedstale", beta="auto", probabilities=PROBABILITIES),
     "fedstale-per-client": strategy("fedstale", beta="per_client", probabilities=PROBABILITIES),
     "fedsteer": strategy("fedsteer", core_size=2, selection_rounds=2, probabilities=PROBABILITIES),
