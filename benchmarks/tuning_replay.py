@@ -40,8 +40,8 @@ from benchmarks.report import publish, table
 from benchmarks.tuning import BUDGET, CLIENT_POWERS, COMMON, MLP, SCENARIOS
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.scenario import from_dict
-from fedsim.study.tuning.searches import pattern, race
-from fedsim.study.tuning.searches.pattern import Axis, Point, Space
+from fedsim.study.tuning.searches.search import load_search
+from fedsim.study.tuning.searches.space import Axis, Point, Scale, Space
 from fedsim.system.files import atomic_write
 
 RECORDS = Path(__file__).with_name("tuning_lattices.npz")
@@ -166,14 +166,15 @@ def replay(lattice: Lattice, search: str, offset: int, order: Sequence[int]) -> 
     good = 2.0**lattice.good_power, 1.0
     space = Space([Axis((good[0] * 2.0**offset,)), Axis((1.0,))])
     seen, unseen = order[:5], order[5:]
-    scale = race.Scale(lattice.read([(seen[0], good)], UNTRAINED)[0], 1.0)
-    races = search == "race"
+    scale = Scale(lattice.read([(seen[0], good)], UNTRAINED)[0], 1.0)
+    tuner = load_search(search)
+    column = LATE if tuner.late_evaluations > 1 else LAST
     scores: dict[Point, list[float]] = {}
-    while points := race.propose(space, scores, BUDGET, scale) if races else pattern.propose(space, scores, BUDGET):
+    while points := tuner.propose(space, scores, BUDGET, scale):
         runs = [(seen[len(scores.get(point, ()))], point) for point in points]
-        for point, score in zip(points, lattice.read(runs, LATE if races else LAST), strict=True):
+        for point, score in zip(points, lattice.read(runs, column), strict=True):
             scores.setdefault(point, []).append(score)
-    choice = race.choose(space, scores) if races else pattern.rank_points(scores)[0]
+    choice = tuner.conclude(space, scores, scale).choice
     accuracy = lattice.average(choice, unseen, TEST)
     gain = accuracy - lattice.average(good, unseen, TEST)
     return Outcome(lattice.part, search, offset, gain, accuracy <= lattice.average(good, unseen, UNTRAINED) + 5)

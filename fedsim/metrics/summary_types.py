@@ -78,6 +78,7 @@ class Summary(TypedDict, total=False):
     copied_from: str
     told_again: int
     edition: str
+    search: str
 
 
 def as_summary(content: Mapping[str, Any]) -> Summary:

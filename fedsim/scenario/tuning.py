@@ -12,6 +12,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import explain_unrankable_metric
 
 Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
+SearchName = Literal["race", "pattern"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,7 +22,7 @@ class Tuning:
     budget: Annotated[int, Ge(1), Le(1000)] | None = field(default=None, metadata=ADDED_LATER)
     """The most training runs that a method gets. A search spends them on `client.lr`, `strategy.server_lr` and the keys
     of `grid` and `entries`. With null, exactly the values of `grid` are tried."""
-    search: Literal["race", "pattern"] | None = field(default=None, metadata=ADDED_LATER)
+    search: SearchName | None = field(default=None, metadata=ADDED_LATER)
     """How the budget is spent. `race` confirms its choice against the starting values on further seeds. `pattern` is
     a search without a race. With null, a new study races, and a stored one continues as it began."""
     grid: Grid = field(default_factory=dict)

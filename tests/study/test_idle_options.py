@@ -8,7 +8,7 @@ import fedsim
 from fedsim.scenario import from_dict
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.tuning.planning import build_tuning_grid
-from fedsim.study.tuning.stored_tuning import continue_as
+from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
 from tests.plugins.test_every_hook import BASE
 
@@ -31,7 +31,7 @@ class Reads(Gossip):
 
 
 def is_tuned(strategy, axes, release=None):
-    request = continue_as(HyperparameterTuningOptions(axes, search="race"), release)
+    request = continue_as(HyperparameterTuningOptions(axes, search="race"), StoredTuning(release))
     grid = build_tuning_grid(request, {"it": from_dict(BASE | {"strategy": strategy})}, {"it": ()}, [0])
     assert bool(grid.planned_runs) != bool(grid.skip_reasons)
     return bool(grid.planned_runs)

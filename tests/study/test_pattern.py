@@ -8,14 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.analysis.tuning import rank_scores
-from fedsim.study.tuning.searches.pattern import (
-    Axis,
-    Space,
-    find_edge_axes,
-    find_open_axes,
-    find_untried_steps,
-    propose,
-)
+from fedsim.study.tuning.searches.marks import find_edge_axes, find_open_axes, find_untried_steps
+from fedsim.study.tuning.searches.pattern import Pattern
+from fedsim.study.tuning.searches.space import Axis, Scale, Space
 
 RATES = [Axis((1.0,)), Axis((1.0,))]
 
@@ -23,7 +18,7 @@ RATES = [Axis((1.0,)), Axis((1.0,))]
 def search(space, score, budget=24):
     """Return the best point, its edge axes and all scores. `score` takes a point and the number of its seed."""
     scores = {}
-    while batch := propose(space, scores, budget):
+    while batch := Pattern().propose(space, scores, budget, Scale()):
         assert len(set(batch)) == len(batch)
         for point in batch:
             seeds = scores.setdefault(point, [])

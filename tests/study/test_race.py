@@ -13,22 +13,22 @@ from benchmarks.tuning import COMMON, SCENARIOS, train
 from benchmarks.tuning_replay import KNOWN, LAST, PARTS, README, RECORDS, load_lattices, replay_all, tabulate
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
-from fedsim.study.tuning.searches import race
-from fedsim.study.tuning.searches.pattern import Axis, Space
+from fedsim.study.tuning.searches.race import Race
+from fedsim.study.tuning.searches.space import Axis, Scale, Space
 from tests.engine.matrix import full_except
 
 RATES = Space([Axis((1.0,)), Axis((1.0,))])
-ACCURACY = race.Scale(0.1, 1.0)
+ACCURACY = Scale(0.1, 1.0)
 
 
 def search(score, space=RATES, budget=24, scale=ACCURACY):
     scores = {}
-    while points := race.propose(space, scores, budget, scale):
+    while points := Race().propose(space, scores, budget, scale):
         for point in points:
             seeds = scores.setdefault(point, [])
             seeds.append(score(point, len(seeds)))
     assert sum(map(len, scores.values())) <= budget
-    return race.choose(space, scores), scores
+    return Race().conclude(space, scores, scale).choice, scores
 
 
 def test_a_gain_on_the_first_seed_alone_keeps_the_start():
@@ -65,7 +65,7 @@ def test_the_unit_of_a_loss_changes_no_trial(budget):
         def score(point, seed):
             return -unit * (1 + 0.1 * seed + (log2(point[0]) - 3) ** 2 + log2(point[1]) ** 2)
 
-        choice, scores = search(score, budget=budget, scale=race.Scale(-20 * unit, 0.0))
+        choice, scores = search(score, budget=budget, scale=Scale(-20 * unit, 0.0))
         return choice, [*scores]
 
     assert run(1) == run(2**-12) == run(2**12)
@@ -75,12 +75,12 @@ def test_the_unit_of_a_loss_changes_no_trial(budget):
 def test_a_tie_does_not_hide_scores_that_rise_up_to_the_edge(beyond, edge_axes):
     space = Space([Axis((1.0,))])
     scores = {(1.0,): [-5.03], (4.0,): [-5.02, -5.02], (16.0,): [-5.0, -5.0]} | beyond
-    assert race.choose(space, scores) == (4.0,)
-    assert race.list_edge_axes(space, scores) == edge_axes
+    conclusion = Race().conclude(space, scores, Scale())
+    assert (conclusion.choice, conclusion.edge_axes) == ((4.0,), edge_axes)
 
 
 @pytest.mark.parametrize("axes", [RATES.axes, [Axis((0, 1), "choice")], [Axis((0.0, 1.0)), Axis((3,), "integer", 1)]])
-@pytest.mark.parametrize("scale", [ACCURACY, race.Scale()])
+@pytest.mark.parametrize("scale", [ACCURACY, Scale()])
 def test_any_scores_give_a_finished_choice_within_the_budget(axes, scale):
     rng = np.random.default_rng(0)
     for budget in range(2, 30):

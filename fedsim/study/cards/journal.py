@@ -61,6 +61,7 @@ class CardJournal:
     """The `Journal` of `fedsim reproduce`. Every finished run is recorded in the output folder, and in `file`.
 
     `used` collects the records of the runs in the results, and `recalled` the compared runs that a record replaced.
+    A trial's record names the `search`, so that the card continues with it in any folder.
     """
 
     def __init__(self, card: Card, part: Part, folder: Path, file: Path | None, report: Callable[[str], None]) -> None:
@@ -69,6 +70,7 @@ class CardJournal:
         self.report = report
         self.data_hashes = DataHashes()
         self.progress = Progress(report, 0)
+        self.search: str | None = None
         self.used: dict[RecordKey, RunRecord] = {}
         self.recalled: list[tuple[PlannedRun, RunResult]] = []
         self._loader = SequentialScenarioRunner(get_stop_signals())
@@ -166,6 +168,8 @@ class CardJournal:
                 record = describe_run(self.card, run, key, result, commit, self._loader)
                 if edition := self.data_hashes.editions.get(record.data):
                     record = replace(record, summary={**record.summary, "edition": edition})
+                if self.search is not None and run.trial is not None:
+                    record = replace(record, summary={**record.summary, "search": self.search})
             self.used[key] = record
             for path, records in self._files.items():
                 if key not in records or records[key].summary["run"] != record.summary["run"]:

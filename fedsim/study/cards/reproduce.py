@@ -60,7 +60,7 @@ from fedsim.study.comparison.seeds import resolve_seeds
 from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label
 from fedsim.study.execution.run_execution import open_study_folder
 from fedsim.study.execution.runner import StudyRunner
-from fedsim.study.tuning.stored_tuning import continue_as, find_earlier_release
+from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as, find_stored_tuning
 from fedsim.study.tuning.tuning_options import (
     HyperparameterTuningOptions,
     combine_grids,
@@ -275,8 +275,8 @@ def reproduce(
     folder = Path("runs", "cards", default_name) if out is None else resolve_path(out)
     file = None if record is None else resolve_path(record)
     shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
-    release = find_earlier_release(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
-    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, release=release, baseline=baseline)
+    stored = find_stored_tuning(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
+    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, stored=stored, baseline=baseline)
     if added and is_held_out_score(card.shown_columns[0]):
         # Tables and figures then show the metric of the verdict.
         study = replace(study, metric=card.shown_columns[0])
@@ -284,6 +284,7 @@ def reproduce(
     added_runs = [run for run in runs if run.entry in added]
     card = mark_oracles(card, added_runs, report)
     journal = CardJournal(replace(card, tune=_get_tuning(scenario)), Part.parse(only, runs), folder, file, report)
+    journal.search = next((part.grid.search.name for part in study.parts if part.grid), None)
     journal.data_hashes.compute(scenario, study.seeds[0])  # Missing data are reported first.
     if shipped is not None:
         journal.read_shipped(shipped)
@@ -349,12 +350,12 @@ def plan_card(
     added: Sequence[str] = (),
     tune: Sequence[str] = (),
     overrides: Overrides = (),
-    release: str | None = None,
+    stored: StoredTuning | None = None,
     baseline: str | None = None,
 ) -> ComparisonPlan:
     """Return the comparison that a card runs. The entries in `added` try the grid in `tune`.
 
-    `release` is the earlier release whose tuning the card continues.
+    `stored` is the tuning that the card continues.
     """
     request = _plan_tuning(scenario, added, tune, _list_keys(overrides))
     card = _get_scenario_card(scenario)
@@ -363,7 +364,7 @@ def plan_card(
         resolve_seeds((scenario.seeds or card.seeds) if seeds is None else seeds, scenario.seed),
         baseline or card.baseline,
         None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
-        request and continue_as(request, release),
+        request and continue_as(request, stored or StoredTuning()),
         loads_data=True,
     )
 

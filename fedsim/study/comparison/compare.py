@@ -8,7 +8,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from hashlib import sha256
-from math import isfinite
+from math import inf, isfinite
+from os.path import getmtime
 from pathlib import Path
 from typing import Any, SupportsIndex
 
@@ -53,6 +54,7 @@ from fedsim.study.execution.run_execution import (
     SequentialScenarioRunner,
     hash_scenario_sections,
     lock_study_folder,
+    name_study_folder,
 )
 from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner
@@ -66,7 +68,7 @@ from fedsim.study.tuning.optimized_metric import (
     warn_if_not_measured,
 )
 from fedsim.study.tuning.planning import TuningGrid, build_tuning_grid, free_default_options
-from fedsim.study.tuning.stored_tuning import continue_as, find_earlier_release, note_tuning
+from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as, find_stored_tuning, note_tuning
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
 from fedsim.study.tuning.tuning_runs import TuningProgress, name_trial, run_searches
 from fedsim.system.signals import StopSignals, get_stop_signals
@@ -210,37 +212,39 @@ def open_comparison(
     prefix = f"{command}-{slugify(scenario.name)}"
 
     @cache
-    def plan(release: str | None) -> ComparisonPlan:
-        request = tune and continue_as(tune, release)
+    def plan(stored: StoredTuning) -> ComparisonPlan:
+        request = tune and continue_as(tune, stored)
         return replace(plan_comparison(scenario, seeds, baseline, target, request, loads_data=True), metric=metric)
 
     if metric is not None:
         untuned = plan_comparison(scenario, seeds[:1], baseline, None, None)
         check_ranked_metric("--metric", metric, [run.scenario for run in untuned.list_runs()])
 
-    runs = plan(None if tune is None else _find_release(out, prefix, plan)).list_runs()
+    runs = plan(StoredTuning() if tune is None else _find_tuning(out, prefix, plan)).list_runs()
     warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
     warn_of_unused_seeds(scenario, seeds)
     trials = [run for run in runs if run.trial is not None]
     with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
-        yield plan(None if tune is None else find_earlier_release(folder)), folder
+        yield plan(StoredTuning() if tune is None else find_stored_tuning(folder)), folder
 
 
-def _find_release(out: str | Path | None, prefix: str, plan: Callable[[str], ComparisonPlan]) -> str | None:
-    """Return the earlier release that began this tuned comparison, if any. A default folder's name depends on it."""
+def _find_tuning(out: str | Path | None, prefix: str, plan: Callable[[StoredTuning], ComparisonPlan]) -> StoredTuning:
+    """Return how this comparison's tuning began, if it has. A default folder's name depends on that."""
     if out is not None:
         # Opening the folder reports an invalid path.
         with suppress(OSError, ValueError):
-            return find_earlier_release(resolve_path(out))
-        return None
-    releases = []
-    for folder in Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}"):
-        if (release := find_earlier_release(folder)) is not None:
-            with suppress(ScenarioError):
-                trials = [run for run in plan(release).list_runs() if run.trial is not None]
-                if trials and find_study_from_older_release([folder], trials, adds_runs=True):
-                    releases.append(release)
-    return max(releases, key=FORMATS.__getitem__, default=None)
+            return find_stored_tuning(resolve_path(out))
+        return StoredTuning()
+    found = []
+    for folder in sorted(Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}"), key=getmtime, reverse=True):
+        stored = find_stored_tuning(folder)
+        with suppress(ScenarioError):
+            runs = plan(stored).list_runs()
+            trials = [run for run in runs if run.trial is not None]
+            has_same_name = folder.name == name_study_folder(prefix, runs)
+            if trials and (has_same_name or find_study_from_older_release([folder], trials, adds_runs=True)):
+                found.append(stored)
+    return max(found, key=lambda stored: FORMATS.get(stored.release or "", inf), default=StoredTuning())
 
 
 @dataclass(frozen=True)

@@ -236,13 +236,17 @@ def lock_study_folder(
     initial_runs : the first runs of a hyperparameter search, which does not know all its runs in advance. They are used
         to recognize a folder from an earlier release.
     """
-    # The hash ignores the content of input files, so the folder stays the same when the data changes.
-    keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
-    name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
+    name = name_study_folder(prefix, plan)
     if out is None and not Path("runs", name).exists():
         candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
         out = find_study_from_older_release(candidates, initial_runs or plan, adds_runs=initial_runs is not None)
     return open_study_folder(out, name)
+
+
+def name_study_folder(prefix: str, plan: Sequence[PlannedRun]) -> str:
+    """Return a study's default folder name. It ignores the content of input files, so it stays when the data change."""
+    keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
+    return f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
 
 
 def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:

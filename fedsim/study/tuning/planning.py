@@ -27,8 +27,8 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.tuning.optimized_metric import remove_early_stopping_target
-from fedsim.study.tuning.searches import pattern, race
-from fedsim.study.tuning.searches.pattern import Axis, Point, Scores, Space
+from fedsim.study.tuning.searches.search import Search, choose_search
+from fedsim.study.tuning.searches.space import Axis, Point, Scale, Scores, Space
 from fedsim.study.tuning.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions
 
 DEFAULT_VALIDATION = 0.2
@@ -166,6 +166,11 @@ class TuningGrid:
     setting: str = ""
     caveats: tuple[str, ...] = ()
 
+    @cached_property
+    def search(self) -> Search:
+        """What proposes the points of every method."""
+        return choose_search(self.request, self.request.stored_search)
+
     @property
     def num_trials(self) -> int | None:
         """The budget in trials, each of which takes `request.num_seeds` runs."""
@@ -187,20 +192,16 @@ class TuningGrid:
         """The runs that are known before any has ended."""
         return [run for _, run in self.plan_first_batch()]
 
-    def propose(self, label: str, scores: Scores, scale: race.Scale) -> list[Point]:
+    def propose(self, label: str, scores: Scores, scale: Scale) -> list[Point]:
         """Return a method's next points."""
         space = self.searches[label].space
-        if self.num_trials is None:
-            return [] if scores else space.grid
-        if self.request.races:
-            return race.propose(space, scores, self.num_trials, scale)
-        return pattern.propose(space, scores, self.num_trials)
+        return self.search.propose(space, scores, self.num_trials or len(space.grid), scale)
 
     def plan_first_batch(self) -> list[tuple[Point, PlannedRun]]:
         """Return the first runs of all methods, ordered by seed."""
         batch = []
         for label in self.searches:
-            points = self.propose(label, {}, race.Scale())
+            points = self.propose(label, {}, Scale())
             batch += [(point, run) for point in points for run in self.plan_trial(label, point, 0)]
         return sorted(batch, key=lambda pair: self.seeds.index(pair[1].scenario.seed))
 

@@ -11,7 +11,7 @@ import json
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedsim.analysis.cards.records import read_records
@@ -21,6 +21,7 @@ from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.run_folder.metadata import METADATA_ERRORS
 from fedsim.study.execution.stored_runs import list_stored_runs
+from fedsim.study.tuning.searches.search import GRID, choose_search
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
 from fedsim.system.files import atomic_write
 
@@ -36,7 +37,19 @@ _WRITTEN_BY = "written_by"
 _CURRENT_RELEASE = RELEASES[max(RELEASES)]
 
 
-def _read_note(folder: Path) -> dict[str, str | None]:
+@dataclass(frozen=True)
+class StoredTuning:
+    """The earlier release whose rules a study keeps, if any, and the search with which it began."""
+
+    release: str | None = None
+    search: str | None = None
+
+
+def _assume_default(release: str) -> StoredTuning:
+    return StoredTuning(release, "race" if Behaviors.of_release(release).races_trials else "pattern")
+
+
+def _read_note(folder: Path) -> StoredTuning | None:
     path = folder / NOTE_FILE
     with suppress(*METADATA_ERRORS):
         note = TUNING_FORMAT.upgrade(json.loads(path.read_bytes()), path)
@@ -46,41 +59,49 @@ def _read_note(folder: Path) -> dict[str, str | None]:
             release = "0.8" if any(run.metadata.behaviors.offers_balance for run in runs) else "0.7"
         elif release is None and note.get(_WRITTEN_BY) != _CURRENT_RELEASE:
             release = note.get(_WRITTEN_BY, "0.9")
-        return {"release": release, "search": note["search"]}
+        return StoredTuning(release, str(note["search"]))
     trials = list_stored_runs(folder / TUNING_FOLDER)
     # The trials may have been deleted to save space. With `across`, each setting's folder has their table.
     if not (trials or (folder / TUNING_FILE).exists() or any(folder.glob(f"*/{TUNING_FILE}"))):
-        return {}
+        return None
     behaviors = [run.metadata.behaviors for run in (*trials, *list_stored_runs(folder))]
     # This is the migration of a folder without the note.
     if earlier := [one for one in behaviors if not one.races_trials]:
-        return {"release": "0.6" if any(one.keeps_written_defaults for one in earlier) else "0.5", "search": "pattern"}
-    return {}
+        return _assume_default("0.6" if any(one.keeps_written_defaults for one in earlier) else "0.5")
+    return None
 
 
-def find_earlier_release(folder: Path, record_files: Iterable[Path] = ()) -> str | None:
-    """Return the earlier release that the tuning in a folder, or in a card's records, follows, if any."""
-    if note := _read_note(folder):
-        return note["release"]
-    trials = (record for file in record_files for record in read_records(file).values() if record.trial is not None)
-    releases = {str(record.summary.get("versions", {}).get("fedsim")).rpartition(".")[0] for record in trials}
+def find_stored_tuning(folder: Path, record_files: Iterable[Path] = ()) -> StoredTuning:
+    """Return how the tuning in a folder, or in a card's records, began."""
+    if stored := _read_note(folder):
+        return stored
+    records = (record for file in record_files for record in read_records(file).values())
+    trials = [record.summary for record in records if record.trial is not None]
+    releases = {str(trial.get("versions", {}).get("fedsim")).rpartition(".")[0] for trial in trials}
+    stored = StoredTuning()
     if earliest := releases & {"0.5", "0.6"}:
-        return max(earliest, key=FORMATS.__getitem__)
-    # Release 0.9 continued the records of 0.7 and 0.8 as its own.
-    return "0.9" if releases & {"0.7", "0.8", "0.9"} else None
+        stored = _assume_default(max(earliest, key=FORMATS.__getitem__))
+    elif releases & {"0.7", "0.8", "0.9"}:
+        # Release 0.9 continued the records of 0.7 and 0.8 as its own.
+        stored = _assume_default("0.9")
+    elif "0.10" in releases:
+        stored = _assume_default("0.10")
+    return replace(stored, search=next((trial["search"] for trial in trials if "search" in trial), stored.search))
 
 
-def continue_as(request: HyperparameterTuningOptions, release: str | None) -> HyperparameterTuningOptions:
-    """Return the request as an earlier release understood it, unless the user asks for a race that it lacked."""
-    is_new_search = request.search == "race" and not Behaviors.of_release(release).races_trials
-    return request if is_new_search else replace(request, release=release)
+def continue_as(request: HyperparameterTuningOptions, stored: StoredTuning) -> HyperparameterTuningOptions:
+    """Return the request as the study understood it. A search that its release lacked tunes a study of 0.6 anew."""
+    is_later_search = request.search not in (None, "pattern") and not Behaviors.of_release(stored.release).races_trials
+    return request if is_later_search else replace(request, release=stored.release, stored_search=stored.search)
 
 
 def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
     """Record how a study is tuned, and warn if that is an earlier release's way, or differs from the last call's."""
-    before = _read_note(folder)
-    now = {"release": request.release, "search": "race" if request.races else "pattern"}
-    if before and before != now:
+    now = StoredTuning(request.release, choose_search(request, request.stored_search).name)
+    before = _read_note(folder) or now
+    # Releases up to 0.10 noted a fixed grid as a pattern search.
+    has_same_search = before.search == now.search or (before.search, now.search) == ("pattern", GRID)
+    if before.release != now.release or not has_same_search:
         log.warning("%s: was tuned in another way before; trials and runs whose settings differ are trained", folder)
     elif not Behaviors.of_release(request.release).races_trials and request.search is None:
         has_section = "" in request.locations
@@ -92,5 +113,5 @@ def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
             ", or set `tune.search: race`" if has_section else "",
         )
     (folder / TUNING_FOLDER).mkdir(exist_ok=True)
-    note = {KEY: TUNING_FORMAT.version, _KNOWS_IDLE_OPTIONS: True, _WRITTEN_BY: _CURRENT_RELEASE, **now}
+    note = {KEY: TUNING_FORMAT.version, _KNOWS_IDLE_OPTIONS: True, _WRITTEN_BY: _CURRENT_RELEASE, **vars(now)}
     atomic_write(folder / NOTE_FILE, json.dumps(note).encode())

@@ -10,7 +10,6 @@ from operator import index
 from typing import Any, SupportsIndex
 
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.scenario import Scenario, convert_to_yaml_value, parse_yaml_text
 from fedsim.scenario.across import parse_axes
@@ -54,13 +53,9 @@ class HyperparameterTuningOptions:
     search: str | None = None
     release: str | None = None
     """The earlier release that began the study, and whose rules it keeps. See `stored_tuning.py`."""
+    stored_search: str | None = None
     named_keys: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The keys that the user lists for a single entry, by its label."""
-
-    @property
-    def races(self) -> bool:
-        """Whether the search is that of `race.py`."""
-        return self.budget is not None and self.search != "pattern" and Behaviors.of_release(self.release).races_trials
 
     @property
     def all_axes(self) -> CandidateValues:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from math import isfinite, isnan, nan
+from math import isnan, nan
 from statistics import fmean
 
 import numpy as np
@@ -22,12 +22,9 @@ from fedsim.scenario import Scenario
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.tuning.optimized_metric import choose_search_metric
 from fedsim.study.tuning.planning import TuningCandidate, TuningGrid
-from fedsim.study.tuning.searches import race
-from fedsim.study.tuning.searches.pattern import Point, find_edge_axes, find_open_axes, find_untried_steps, rank_points
+from fedsim.study.tuning.searches.space import CHANCE, Point, Scale
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
-RACE_EVALUATIONS = 5
-"""A race averages up to this many evaluations, from the second half of a trial."""
 
 
 @dataclass
@@ -107,8 +104,6 @@ class TuningProgress:
         """Return the next runs of all methods, ordered by seed."""
         if not self.trials:
             return self.grid.plan_first_batch()
-        if self.grid.num_trials is None:
-            return []
         self._preload_curves()
         batch = []
         for label in self.grid.searches:
@@ -121,8 +116,7 @@ class TuningProgress:
     def _preload_curves(self) -> None:
         # Recorded trials carry their curves, and may have no ID.
         stored = [trial for trial in self.trials if trial.has_finished and trial.outcome.curves is None]
-        if self.grid.request.races or self.last > 1:
-            _load_curves(stored, self.metric)
+        _load_curves(stored, self.metric)
 
     def _group_trials(self, label: str) -> dict[Point, list[Trial]]:
         groups: dict[Point, list[Trial]] = {}
@@ -149,7 +143,7 @@ class TuningProgress:
             return metric
         return self._choose_default_metric(own)
 
-    def _read_scale(self, label: str) -> race.Scale:
+    def _read_scale(self, label: str) -> Scale:
         metric = self._choose_metric(label)
         own = self._list_finished(label)
         # Fine-tuning trains a personal model even in round 0.
@@ -157,13 +151,13 @@ class TuningProgress:
         untrained = own[0].read_curve(metric).get(0, nan) if own and not is_trained else nan
         catalog = self._read_catalog(label)
         low, high = catalog.get_bounds(metric)
-        return race.Scale(untrained, high) if catalog.higher_is_better(metric) else race.Scale(-untrained, -low)
+        return Scale(untrained, high) if catalog.higher_is_better(metric) else Scale(-untrained, -low)
 
     def _read_averaged(self, trial: Trial, metric: str) -> list[float]:
-        late = []
-        if self.grid.request.races and self.last == 1:
-            late = trial.read_last(metric, RACE_EVALUATIONS, after=trial.outcome.summary.get("rounds", 0) // 2)
-        return late or trial.read_last(metric, self.last)
+        if self.last > 1:
+            return trial.read_last(metric, self.last)
+        half = trial.outcome.summary.get("rounds", 0) // 2
+        return trial.read_last(metric, self.grid.search.late_evaluations, after=half) or trial.read_last(metric, 1)
 
     def _read_values(self, trials: Sequence[Trial], metric: str) -> tuple[float, ...]:
         return tuple(float(np.mean(self._read_averaged(trial, metric) or nan)) for trial in trials)
@@ -177,7 +171,7 @@ class TuningProgress:
         sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
         scale = replace(scale, untrained=sign * fmean(trial.read_curve(metric).get(0, nan) for trial in trials))
         # A model that predicts one class beats a random one by a few points. A loss may have a high floor instead.
-        margin = race.CHANCE if scale.perfect == 1 else 0.0
+        margin = CHANCE if scale.perfect == 1 else 0.0
         return not scale.measure_progress(sign * fmean(self._read_values(trials, metric))) <= margin
 
     def _read_scores(self, label: str) -> dict[Point, list[float]]:
@@ -205,32 +199,18 @@ class TuningProgress:
             if label in self.unfinished:
                 continue
             groups = self._group_trials(label)
-            scores = self._read_scores(label)
-            sign = 1 if self._read_catalog(label).higher_is_better(metrics[label]) else -1
-            results = {}
             for point, trials in groups.items():
                 runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)
                 values = self._read_values(trials, metrics[label])
-                results[point] = [sign * value for value in values]
                 tried.append(TuningCandidateResult(label, search.name_values(point), values, runs))
-            if grid.request.races:
-                best = race.choose(search.space, scores)
-                edge_axes = race.list_edge_axes(search.space, scores)
-            else:
-                best = rank_points(results)[0]
-                edge_axes = find_edge_axes(search.space, scores, best)
-            open_axes = sorted({*edge_axes, *find_open_axes(search.space, scores, best)})
-            chosen[label] = search.build_candidate(best)
-            open_keys[label] = tuple(search.keys[k] for k in open_axes)
-            edge_keys[label] = tuple(search.keys[k] for k in edge_axes)
-            if not self._has_learned(label, groups[best]):
+            conclusion = grid.search.conclude(search.space, self._read_scores(label), self._read_scale(label))
+            chosen[label] = search.build_candidate(conclusion.choice)
+            open_keys[label] = tuple(search.keys[k] for k in conclusion.open_axes)
+            edge_keys[label] = tuple(search.keys[k] for k in conclusion.edge_axes)
+            if not self._has_learned(label, groups[conclusion.choice]):
                 verdicts[label] = NOT_LEARNED
-                continue
-            is_bracketed = not open_axes and all(map(isfinite, scores[best]))
-            # A fixed grid has the spacing that the user asked for.
-            is_search = grid.request.budget is not None
-            if is_bracketed and is_search and (steps := find_untried_steps(search.space, scores, best)):
-                untried[label] = tuple({search.keys[k]: value} for k, value in steps)
+            elif conclusion.untried:
+                untried[label] = tuple({search.keys[k]: value} for k, value in conclusion.untried)
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
         averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(

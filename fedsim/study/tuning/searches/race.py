@@ -1,36 +1,25 @@
-"""The default search behind `tune.budget`: explore on one seed, and then race the best points against the start.
+"""`tune.search: race`: explore on one seed, and then race the best points against the start.
 
-`propose` is a pure function of the scores so far, in the terms of `pattern.py`. It has three stages:
+Stored studies need it to stay as it is. It has three stages:
 
 1. From the best starting point, the *start*, walk along the first rate in factors of 4 until both ends score worse.
 2. Try the neighbors of the best point, as the pattern search does.
 3. Run the start and the best points on up to three further seeds.
 
-One seed favors the edge of a cliff, so `choose` leaves a fair start only for a gain that the seeds agree on. Every
+One seed favors the edge of a cliff, so the race leaves a fair start only for a gain that the seeds agree on. Every
 threshold is a ratio, so the unit of a loss changes nothing. `benchmarks.tuning_replay` measures the search.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from math import ceil, inf, isfinite, nan, prod, sqrt
 from statistics import fmean, stdev
 
-from fedsim.study.tuning.searches.pattern import (
-    COARSE,
-    Point,
-    Scores,
-    Space,
-    find_edge_axes,
-    list_neighbors,
-    rank_points,
-    take_new,
-)
-
-# Progress below the first is noise. Below the second, a peak may be noise too.
-CHANCE = 0.05
-WEAK = 0.2
+from fedsim.study.tuning.searches.marks import find_edge_axes
+from fedsim.study.tuning.searches.pattern import list_neighbors
+from fedsim.study.tuning.searches.search import Conclusion, Search
+from fedsim.study.tuning.searches.space import CHANCE, COARSE, WEAK, Point, Scale, Scores, Space, rank_points, take_new
 
 PLATEAU = 0.8
 """The walk goes on to smaller rates while they keep this share of the best gain."""
@@ -42,50 +31,37 @@ TIE = 0.01
 """Finalists within this share of the best score are tied, and the shortest step wins."""
 
 
-@dataclass(frozen=True)
-class Scale:
-    """The scores of the untrained and of a perfect model, as far as they are known."""
+class Race(Search):
+    """The race."""
 
-    untrained: float = nan
-    perfect: float = inf
+    late_evaluations = 5
 
-    def measure_progress(self, score: float) -> float:
-        """Return 0 for the untrained model and 1 for a perfect one, or NaN if that cannot be told."""
-        if not isfinite(score):
-            return -inf
-        span = self.perfect - self.untrained if isfinite(self.perfect) else abs(self.untrained)
-        return (score - self.untrained) / span if span > 0 else nan
+    def propose(self, space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
+        # A batch has a fixed size, because the number of cores must not change the search.
+        batch = max(2, budget // 8)
+        if not scores and len(space.grid) > 1:
+            return space.grid
+        if not scores:
+            return take_new(space, {}, [*space.grid, *list_neighbors(space, space.grid[0], {})], min(batch, budget))
+        if all(len(seeds) == 1 for seeds in scores.values()):
+            room = min(batch, budget - _count_reserved(space, scores, budget) - len(scores))
+            neighbors = (point for center in rank_points(scores) for point in list_neighbors(space, center, scores))
+            points = take_new(space, scores, _walk(space, scores, scale), room) or take_new(
+                space, scores, neighbors, room
+            )
+            # A race among points that do not learn is wasted, so the walk may use its runs.
+            is_at_chance = scale.measure_progress(scores[rank_points(scores)[0]][0]) < CHANCE
+            if not points and len(scores) < budget and is_at_chance:
+                points = take_new(space, scores, _walk(space, scores, scale), 1)
+            if points:
+                return points
+        return _choose_heat(space, scores, budget - len(scores), scale)
 
-
-def propose(space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
-    """Return the points to train next, each on the first seed that it has not had. None are left at the end."""
-    # A batch has a fixed size, because the number of cores must not change the search.
-    batch = max(2, budget // 8)
-    if not scores and len(space.grid) > 1:
-        return space.grid
-    if not scores:
-        return take_new(space, {}, [*space.grid, *list_neighbors(space, space.grid[0], {})], min(batch, budget))
-    if all(len(seeds) == 1 for seeds in scores.values()):
-        room = min(batch, budget - _count_reserved(space, scores, budget) - len(scores))
-        neighbors = (point for center in rank_points(scores) for point in list_neighbors(space, center, scores))
-        points = take_new(space, scores, _walk(space, scores, scale), room) or take_new(space, scores, neighbors, room)
-        # A race among points that do not learn is wasted, so the walk may use its runs.
-        if not points and len(scores) < budget and scale.measure_progress(scores[rank_points(scores)[0]][0]) < CHANCE:
-            points = take_new(space, scores, _walk(space, scores, scale), 1)
-        if points:
-            return points
-    return _choose_heat(space, scores, budget - len(scores), scale)
-
-
-def choose(space: Space, scores: Scores) -> Point:
-    """Return the winner of a finished race."""
-    return min(_list_tied(space, scores), key=lambda point: prod(point[k] for k in space.find_axes("rate")))
-
-
-def list_edge_axes(space: Space, scores: Scores) -> list[int]:
-    """Return the axes at whose edge the choice lies. A tie must not hide that the scores rise up to an edge."""
-    points = choose(space, scores), _list_tied(space, scores)[0]
-    return sorted({k for point in points for k in find_edge_axes(space, scores, point)})
+    def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
+        tied = _list_tied(space, scores)
+        choice = min(tied, key=lambda point: prod(point[k] for k in space.find_axes("rate")))
+        # A tie must not hide that the scores rise up to an edge.
+        return self.mark(space, scores, choice, find_edge_axes(space, scores, tied[0]))
 
 
 def _list_tied(space: Space, scores: Scores) -> list[Point]:

@@ -1,0 +1,109 @@
+"""The terms of every search.
+
+A *point* has one number per axis. Its *scores* are one per seed, the k-th for seed k. Higher is better, and NaN means
+that the run diverged or failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import product
+from math import inf, isfinite, nan
+from typing import Literal
+
+from fedsim.analysis.tuning import rank_scores
+
+Point = tuple[float, ...]
+Scores = Mapping[Point, Sequence[float]]
+Move = Mapping[int, float]
+"""Factors by the index of the axis."""
+
+COARSE = 4.0
+FINE = 2.0
+
+# Progress below the first is noise. Below the second, a peak may be noise too.
+CHANCE = 0.05
+WEAK = 0.2
+
+
+@dataclass(frozen=True)
+class Axis:
+    """One tuned key, with its starting values and its valid range. The values of a choice are only indices."""
+
+    starts: tuple[float, ...]
+    kind: Literal["rate", "number", "integer", "choice"] = "rate"
+    low: float = 0.0
+    high: float = inf
+    includes_low: bool = True
+    includes_high: bool = True
+
+    def scale(self, value: float, factor: float) -> float:
+        """Multiply a value, but stay in the range. An open end is approached by the same factor.
+
+        >>> Axis((0.9,), "number", high=1, includes_high=False).scale(0.9, 2)
+        0.95
+        """
+        if value == 0 and factor > 1:
+            moved = min((start for start in self.starts if start > 0), default=min(self.high, 1)) / factor
+        else:
+            moved = value * factor
+        if self.kind == "integer":
+            moved = max(round(moved), value + 1) if factor > 1 else int(moved)
+        if moved >= self.high:
+            return self.high if self.includes_high else round(self.high - (self.high - value) / factor, 12)
+        if moved <= self.low:
+            return self.low if self.includes_low else round(self.low + (value - self.low) * factor, 12)
+        return moved
+
+
+@dataclass(frozen=True)
+class Space:
+    """The axes of one method. `is_valid` rejects the combinations that their ranges do not."""
+
+    axes: Sequence[Axis]
+    is_valid: Callable[[Point], bool] = lambda _: True
+
+    @property
+    def grid(self) -> list[Point]:
+        """All combinations of the starting values."""
+        return list(product(*(axis.starts for axis in self.axes)))
+
+    def find_axes(self, *kinds: str) -> list[int]:
+        """Return the indices of the axes of some kinds."""
+        return [k for k, axis in enumerate(self.axes) if axis.kind in kinds]
+
+    def move(self, point: Point, move: Move) -> Point:
+        """Scale some of a point's values."""
+        return tuple(self.axes[k].scale(value, move[k]) if k in move else value for k, value in enumerate(point))
+
+
+@dataclass(frozen=True)
+class Scale:
+    """The scores of the untrained and of a perfect model, as far as they are known."""
+
+    untrained: float = nan
+    perfect: float = inf
+
+    def measure_progress(self, score: float) -> float:
+        """Return 0 for the untrained model and 1 for a perfect one, or NaN if that cannot be told."""
+        if not isfinite(score):
+            return -inf
+        span = self.perfect - self.untrained if isfinite(self.perfect) else abs(self.untrained)
+        return (score - self.untrained) / span if span > 0 else nan
+
+
+def rank_points(scores: Scores) -> list[Point]:
+    """Return the points, the best first."""
+    return sorted(scores, key=lambda point: rank_scores(scores[point]), reverse=True)
+
+
+def take_new(space: Space, scores: Scores, points: Iterable[Point], count: int) -> list[Point]:
+    """Return the first `count` valid points that have not been tried."""
+    new: list[Point] = []
+    for point in points:
+        if len(new) >= count:
+            break
+        if point not in scores and point not in new and space.is_valid(point):
+            new.append(point)
+    return new
