@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from html import escape
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import COLUMNS, load_runs
+from fedsim.analysis.render.text import render_text
 
 # Pickles of earlier releases look for the parts of a comparison here.
 from fedsim.analysis.results.compared import (  # noqa: F401
@@ -17,6 +18,7 @@ from fedsim.analysis.results.compared import (  # noqa: F401
     StrategyMetricSummary,
     TargetMetricValue,
 )
+from fedsim.analysis.results.own_runs import read_own_run
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL
 from fedsim.analysis.results.target_costs import TargetCosts
 from fedsim.analysis.views.budgets import TrainingBudgetCurves, build_budget_curves
@@ -31,12 +33,15 @@ if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
 
+ANSWER_WIDTH = 100
+
 
 @dataclass(frozen=True)
 class Comparison(ComparisonStatistics):
     """The result of `fedsim.compare`: the runs of several strategies on the same seeds, and statistics on them.
 
     `table` has one row per strategy, `rounds` has every metric of every round, and `plot()` draws the curves.
+    Printing it gives the table and the verdict of `fedsim compare`. A later study in its folder does not change it.
 
     Attributes
     ----------
@@ -66,6 +71,14 @@ class Comparison(ComparisonStatistics):
         """A DataFrame of all metrics of all runs. Columns: label, run, name, strategy, seed, round, metric, value."""
         runs = {e.outcome.summary["run"]: e for e in self.entries if e.outcome.summary.get("run") is not None}
         frame = load_runs([entry.outcome for entry in runs.values()])
+        found = set(frame["run"])
+        lost = {run for run, e in runs.items() if run not in found and e.outcome.final and e.outcome.curves is None}
+        if lost:
+            # A repetition with the same result has another id.
+            repeats = {run: read_own_run(runs[run].outcome).summary for run in lost}
+            outcomes = [replace(e.outcome, summary=repeats.get(run, e.outcome.summary)) for run, e in runs.items()]
+            frame = load_runs(outcomes)
+            frame["run"] = frame["run"].replace({summary["run"]: run for run, summary in repeats.items()})
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
 
     @cached_property
@@ -98,10 +111,14 @@ class Comparison(ComparisonStatistics):
             f"Comparison({self.name}: {', '.join(self.labels)}; {count_noun(len(self.seeds), 'seed')}; {self.folder})"
         )
 
+    def __str__(self) -> str:
+        return render_text(build_answer(self), ANSWER_WIDTH)
+
     def _repr_html_(self) -> str:
         name, folder = (escape(escape_control_characters(str(text))) for text in (self.name, self.folder))
-        tables = "".join(table.as_html() for table in (build_answer(self), *build_details(self)))
-        return f"<p><b>{name}</b>, {count_noun(len(self.seeds), 'seed')}, in <code>{folder}</code></p>{tables}"
+        heading = f"<p><b>{name}</b>, {count_noun(len(self.seeds), 'seed')}, in <code>{folder}</code></p>"
+        details = "".join(table.as_html() for table in build_details(self))
+        return f"{heading}{build_answer(self).as_html()}<details><summary>All tables</summary>{details}</details>"
 
     def as_json(self) -> dict[str, Any]:
         """Return the results of a strategy comparison as a dict for comparison.json.

@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.comparison import ANSWER_WIDTH, Comparison
 from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
 from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
 from fedsim.analysis.render.text import render_text
@@ -23,6 +23,7 @@ from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import tabulate, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
+from fedsim.store.database import RunRow
 from fedsim.system.files import atomic_write
 
 if TYPE_CHECKING:
@@ -81,11 +82,24 @@ class ComparisonGrid:
 
     def plot(self) -> matplotlib.figure.Figure:
         """Return a Matplotlib figure with the learning curves of each setting."""
-        rows = tuple(run.row for run in self._runs.runs)
-        return draw_figure(MetricCurvesFigure(None, rows, self._figure_options))
+        rows = self._read_own_runs() or [run.row for run in self._runs.runs]
+        return draw_figure(MetricCurvesFigure(None, tuple(rows), self._figure_options))
 
     def __repr__(self) -> str:
         return f"ComparisonGrid({self.name}: {len(self.comparisons)} settings; {self.folder})"
+
+    def __str__(self) -> str:
+        return format_grid_as_text(self, ANSWER_WIDTH).rstrip("\n") or repr(self)
+
+    def _repr_html_(self) -> str | None:
+        try:
+            return tabulate(self._main_table).as_html()
+        except ScenarioError:
+            return None
+
+    def _read_own_runs(self) -> list[RunRow] | None:
+        parts = [comparison._read_own_runs() for comparison in self.comparisons.values()]
+        return None if None in parts else [row for rows in parts for row in rows or ()]
 
     @cached_property
     def _runs(self) -> RunSet:

@@ -14,7 +14,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.typo_suggestions import did_you_mean
-from fedsim.run_folder.discovery import is_run_folder, walk_runs
+from fedsim.run_folder.discovery import TUNING_FOLDER, is_run_folder, is_study, walk_runs
 from fedsim.run_folder.formats.rounds import read_rounds_csv as read_rounds_csv
 from fedsim.run_folder.formats.summary import read_summary
 
@@ -258,7 +258,9 @@ def resolve_database_location(store: str | Path) -> str | Path:
         with suppress(ScenarioError):
             if recorded := locate_database_from_summary(Path(run_folder), read_summary(run_folder)):
                 return recorded
-    return beside if beside.exists() else inside
+    # The final runs of a study that is still tuning will write beside it.
+    is_tuning = is_study(folder) and (folder / TUNING_FOLDER).is_dir() and not any(walk_runs(str(folder), 1))
+    return beside if beside.exists() or is_tuning else inside
 
 
 def _open_results_database(store: str | Path | URL, writes: bool) -> Store:

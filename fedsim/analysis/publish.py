@@ -16,6 +16,7 @@ from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv, render_text
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table, find_accuracy_or_loss
+from fedsim.analysis.results.own_runs import read_own_run
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs, read_run_folders
 from fedsim.analysis.run_result import RunResult
@@ -28,6 +29,9 @@ from fedsim.system.files import atomic_write
 
 if TYPE_CHECKING:
     import matplotlib.figure
+
+    from fedsim.scenario import Scenario
+    from fedsim.store.database import RunRow, Store
 
 log = logging.getLogger(__name__)
 FigureFormat = Literal["pdf", "svg", "png", "html"]
@@ -69,7 +73,8 @@ def table(
 
     Parameters
     ----------
-    runs : a study or its folder, a scenario file, a database, or a list of run ids, names or folders.
+    runs : a study or its folder, a scenario file, a database, or a list of run ids, names or folders. The result of
+        a study or run stands for its own runs, even if its folder has others.
     rows, columns : scenario keys or axes of `across`, the outermost first. `strategy` stands for the method. By default
         the methods are the rows, and the settings in which the runs differ are the columns.
     metric : one or several metrics. The default is the runs' main metric, such as test_accuracy.
@@ -93,7 +98,8 @@ def table(
 
     Raises
     ------
-    ScenarioError : a key or metric is unknown, or a cell would average runs that differ in more than the seed.
+    ScenarioError : a key or metric is unknown, or a cell would average runs that differ in more than the seed, or a
+        result's runs are gone.
 
     Examples
     --------
@@ -120,8 +126,8 @@ def table(
         marks=marks,
         rank=rank,
     )
-    arguments = _list_arguments(runs)
-    with open_runs(arguments, store, load_scenario_argument(arguments)) as (database, found):
+    items = _list_items(runs)
+    with _open_items(items, store, load_scenario_argument(_list_arguments(items))) as (database, found):
         selected = RunSet(database, found, _list_wanted_values(where))
         shown = build_table(selected, options)
         exported = _add_expected_metric(selected, shown) if format is None or kind == "csv" else shown
@@ -226,8 +232,8 @@ def open_figure(
     runs: Any, where: Mapping[str, Any] | None, store: str | None, options: Mapping[str, Any]
 ) -> Iterator[MetricCurvesFigure]:
     """Yield the figure of some runs. The `options` that are not None replace those of the `figure:` section."""
-    arguments = _list_arguments(runs)
-    scenario = load_scenario_argument(arguments)
+    items = _list_items(runs)
+    scenario = load_scenario_argument(_list_arguments(items))
     given = {key: value for key, value in options.items() if value is not None}
     given |= {key: tuple(given[key]) for key in ("xlim", "ylim") if key in given}
     given |= {"y": _split_names(given["y"]) or None} if "y" in given else {}
@@ -241,7 +247,7 @@ def open_figure(
         problems.append(f"--smooth: must be at least 1, got {config.smooth}")
     if problems:
         raise ScenarioError("\n".join(problems))
-    with open_runs(arguments, store, scenario) as (database, found):
+    with _open_items(items, store, scenario) as (database, found):
         yield MetricCurvesFigure(database, tuple(found), config, _list_wanted_values(where))
 
 
@@ -286,9 +292,59 @@ def _split_names(names: Names) -> tuple[str, ...] | None:
     return tuple(name.strip() for text in texts for name in text.split(",") if name.strip())
 
 
-def _list_arguments(runs: Any) -> list[str]:
+def _list_items(runs: Any) -> list[Any]:
     is_list = isinstance(runs, Iterable) and not isinstance(runs, str | os.PathLike)
-    return [os.fspath(getattr(item, "folder", item)) for item in (runs if is_list else [runs])]
+    return [*runs] if is_list else [runs]
+
+
+def _list_arguments(items: Sequence[Any]) -> list[str]:
+    return [os.fspath(getattr(item, "folder", item)) for item in items]
+
+
+@contextmanager
+def _open_items(
+    items: Sequence[Any], store: str | None, scenario: Scenario | None
+) -> Iterator[tuple[Store | None, list[RunRow]]]:
+    """Yield `open_runs`, but of a result only its own runs, whatever else its folder holds by now."""
+    own: dict[str, RunRow] = {}
+    others = []
+    for item in items:
+        try:
+            rows = _read_runs_of_result(item)
+        except ScenarioError:
+            if store is None:
+                raise
+            # The database that the user names may have outlived the folders.
+            others += [outcome.summary["run"] for outcome in _list_outcomes(item) if "run" in outcome.summary]
+            continue
+        if rows is None:
+            others.append(item)
+        own |= {row.run: row for row in rows or ()}
+    if own and not others:
+        yield None, [*own.values()]
+        return
+    with open_runs(_list_arguments(others), store, scenario) as (database, found):
+        yield database, [*own.values(), *(row for row in found if row.run not in own)]
+
+
+def _read_runs_of_result(item: Any) -> list[RunRow] | None:
+    if hasattr(item, "_read_own_runs"):
+        rows: list[RunRow] | None = item._read_own_runs()
+        return rows
+    outcomes = _list_outcomes(item)
+    if not outcomes or any(outcome.curves is not None for outcome in outcomes):
+        return None
+    return [*map(read_own_run, outcomes)]
+
+
+def _list_outcomes(item: Any) -> list[RunResult]:
+    """Return the runs of a comparison, a sweep or a single run. A path or a name has none."""
+    if isinstance(item, RunResult):
+        return [item]
+    if hasattr(item, "folder") and hasattr(item, "summary") and hasattr(item, "status"):
+        return [RunResult(Path(item.folder), item.status, item.summary)]
+    parts = getattr(item, "entries", None) or getattr(item, "points", ())
+    return [part.outcome for part in parts if isinstance(getattr(part, "outcome", None), RunResult)]
 
 
 def _list_wanted_values(where: Mapping[str, Any] | None) -> dict[str, list[Any]]:

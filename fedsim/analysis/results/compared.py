@@ -19,6 +19,7 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Method, assign_styles
+from fedsim.analysis.results.own_runs import PlannedRow, read_own_run
 from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     ConfidenceInterval,
@@ -129,6 +130,16 @@ class ComparisonStatistics:
     styles: Mapping[str, int] = field(default_factory=dict)
     simultaneous: bool = field(default=False, kw_only=True)
     _requested_metric: str | None = field(default=None, kw_only=True)
+
+    def _read_own_runs(self) -> list[RunRow] | None:
+        """Describe the runs as they were planned. Return None if a card's records stand in for some."""
+        if any(entry.outcome.curves is not None for entry in self.entries):
+            return None
+        rows: list[RunRow] = []
+        # Writing the study's files has read its plan, before a later study could change it.
+        for entry, run in zip(self.entries, self._results.runs.runs, strict=True):
+            rows.append(PlannedRow(**vars(read_own_run(entry.outcome)), entry=run.entry, position=run.position))
+        return rows
 
     @cached_property
     def _main(self) -> ComparisonMetric | None:
@@ -421,7 +432,11 @@ class ComparisonStatistics:
         A curve has at most `max_points` points. `band` is `ci`, `sd`, `range` or `none`. The bands are clipped
         to the range of the metric.
         """
-        return self._results.compute_bands(metric, band, max_points)
+        bands = self._results.compute_bands(metric, band, max_points)
+        if not bands and not self._stored_metric_curves:
+            # Runs that are gone must not pass for runs without this metric.
+            self._read_own_runs()
+        return bands
 
     def format_strategy_label(self, label: str) -> str:
         """Return a strategy's label for result tables.

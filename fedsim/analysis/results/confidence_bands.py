@@ -50,10 +50,11 @@ def choose_band(seeds: int) -> str:
 
 def describe_bands(curves: Iterable[ConfidenceBand]) -> str:
     """Return a caption that names the band of these curves, or an empty string if each has one seed."""
-    averaged = [curve for curve in curves if (curve.count > 1).any()]
+    drawn = [curve for curve in curves if len(curve.count)]
+    averaged = [curve for curve in drawn if (curve.count > 1).any()]
     if not averaged:
         return ""
-    counts = sorted({int(curve.count.max()) for curve in averaged})
+    counts = sorted({int(curve.count.max()) for curve in drawn})
     seeds = str(counts[0]) if len(counts) == 1 else f"up to {counts[-1]}"
     band = BAND_NAMES.get(averaged[0].kind)
     return f"mean over {seeds} seeds" + (f"; band: {band}" if band else "")

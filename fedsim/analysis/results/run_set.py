@@ -21,6 +21,7 @@ import numpy as np
 
 from fedsim.analysis.results.earlier_doubts import find_probe_doubt, infer_doubts
 from fedsim.analysis.results.methods import NUM_COLORS, Preparation, assign_styles
+from fedsim.analysis.results.own_runs import PlannedRow
 from fedsim.analysis.results.recorded import RecordedRow
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
@@ -718,6 +719,9 @@ def _attach_plan_entries(store: Store | None, rows: Sequence[RunRow]) -> Iterato
     places: dict[tuple[str, str | None], dict[str, tuple[PlanEntry, int]]] = {}
     count = 0
     for row in rows:
+        if isinstance(row, PlannedRow):
+            yield RecordedRun(row, row.entry, row.position)
+            continue
         study, _, name = row.folder.rpartition(os.sep)
         hash = hashes.get(row.run)
         if row.folder and (study, hash) not in places:

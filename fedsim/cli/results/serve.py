@@ -76,12 +76,16 @@ def _open_database(store: str) -> tuple[Store, bool]:
 
     from fedsim.analysis.frames import open_database_for_reading, resolve_database_location
     from fedsim.core import ScenarioError
+    from fedsim.core.config.input_files import resolve_path
     from fedsim.metrics.passwords import describe_error, hide_address_password
     from fedsim.store.database import Store
     from fedsim.store.rights import WRITE
     from fedsim.store.schema import StoreError, runs
 
     address = resolve_database_location(store)
+    is_new = "://" not in store and not os.path.exists(resolve_path(store))
+    if is_new and not os.path.exists(address):
+        _note_new_database(store)
     try:
         database = Store(address, busy_s=10.0)
     except (OperationalError, OSError):
@@ -91,6 +95,20 @@ def _open_database(store: str) -> tuple[Store, bool]:
             f"{hide_address_password(str(address))}: cannot be used as a database: {describe_error(error)}"
         ) from error
     return database, database.rights.allow(WRITE, runs)
+
+
+def _note_new_database(store: str) -> None:
+    from fedsim.core.config.input_files import resolve_path
+    from fedsim.plugins.typo_suggestions import did_you_mean
+    from fedsim.run_folder.discovery import is_study
+    from fedsim.system.terminal import escape_control_characters
+
+    path = resolve_path(store)
+    known = [other.name for other in path.parent.glob("*") if other.suffix == ".db" or is_study(other)]
+    hint = did_you_mean(path.name, known)
+    typer.echo(
+        escape_control_characters(f"{store}: does not exist, so a new, empty database is created{hint}"), err=True
+    )
 
 
 def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:
