@@ -162,6 +162,8 @@ nav:
           - Gossip: reference/gossip.md
           - Privacy accounting: reference/privacy.md
           - Tuning: reference/tuning.md
+          - Studies: reference/studies.md
+          - Client hooks: reference/hooks.md
           - Branching: reference/branching.md
           - Files of a run: reference/run-folder.md
           - Marks on bias and variance: reference/marks.md
