@@ -47,6 +47,7 @@ HIDDEN_OPTIONS = {
         "dataset",
         "delimiter",
         "dropouts",
+        "duration_unit",
         "encoding",
         "initially",
         "online",

@@ -143,6 +143,18 @@ class Behaviors:
     peers_stay_for_messages: bool = since(
         "0.10", "Under `dropouts`, a gossip client must also stay for one upload and one download."
     )
+    finds_duration_units: bool = since(
+        "0.11", "The unit of a log's durations may stand anywhere in the column's name, as in `ms_played`."
+    )
+    reads_times_like_column: bool = since(
+        "0.11", "`test_after` and `between` are read like their column, so 2020 is a year if the column has dates."
+    )
+    knows_untrained_users: bool = since(
+        "0.11", "A file may name users without a training row, and neither they nor `validation` change its reading."
+    )
+    keeps_time_budget: bool = since(
+        "0.11", "No round starts after `stop.max_virtual_s`, even if the server has waited for clients."
+    )
     bills_requested_vectors: bool = since("0.8", "A rule that never requests the update does not upload it.")
 
     # Training and aggregation

@@ -2,6 +2,9 @@
 
 A client has a position, from 0, which is its ID everywhere in a run. It also has a name if the data give it one. A
 label is what a file writes for a client.
+
+A split can leave a user of the data without a training row, and so no client. A file may still name that user. The key
+`validation` can remove further clients, so a file is read as in the run without it.
 """
 
 from __future__ import annotations
@@ -19,17 +22,28 @@ from fedsim.core.config.saved_scenarios import get_first_format
 ClientIds = Literal["names", "positions"]
 """What the labels of a file are."""
 UNKNOWN = -1
+UNTRAINED = -2
+"""Stands for the position of a user without a training row."""
 _NUMBER = re.compile(r"[-+]?[0-9]{1,40}(?![.,]000$)([.,][0-9]{0,40})?([eE][-+]?[0-9]{1,2})?")
 """1.000 is left out, because it may mean a thousand."""
 
 
 @dataclass(frozen=True)
 class ClientMatch:
-    """The position of each label, or UNKNOWN; the valid labels, for an error; and a warning about the reading."""
+    """The position of each label, UNKNOWN or UNTRAINED; the valid labels, for an error; a warning; the reading."""
 
     positions: list[int]
     allowed: str
     warning: str | None = None
+    ids: ClientIds = "positions"
+
+
+@dataclass(frozen=True)
+class DataUsers:
+    """The users of data in which some have no training row: the `clients` without `validation`, and the `others`."""
+
+    clients: tuple[str, ...]
+    others: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -42,6 +56,7 @@ class ClientNames:
     is_stored_reading : whether the run began before release 0.6, and so reads its files by position as it did then.
     reads_only_pairs : whether it began before release 0.7, and so ignores the further columns of an edge list.
     reads_times_by_cell : whether it began before release 0.8, and so guesses each contact time's decimal mark alone.
+    users : all users of the data, if not all of them are clients.
 
     Examples
     --------
@@ -50,41 +65,83 @@ class ClientNames:
     ([2], [0, 2])
     >>> clients.find(["1"], 3).positions, clients.find(["1"], 3, "positions").positions
     ([0], [1])
+    >>> ClientNames(("1", "3"), users=DataUsers(("1", "2", "3"), ("0",))).find(["0", "1", "2", "3"], 2).positions
+    [-2, 0, -2, 1]
     """
 
     names: tuple[str, ...] | None = None
     is_stored_reading: bool = False
     reads_only_pairs: bool = False
     reads_times_by_cell: bool = False
+    users: DataUsers | None = None
 
     @classmethod
-    def create(cls, names: Sequence[str] | None = None, first_format: int | None = None) -> ClientNames:
+    def create(
+        cls, names: Sequence[str] | None = None, first_format: int | None = None, users: DataUsers | None = None
+    ) -> ClientNames:
         """Return the names for a run that began in `first_format`, or else for the run that is being loaded."""
         behaviors = Behaviors.of_format(first_format or get_first_format())
         if not behaviors.matches_client_names:
             return cls(is_stored_reading=True, reads_only_pairs=True)
-        are_positions = names is None or all(name == str(position) for position, name in enumerate(names))
-        known = None if names is None or are_positions else tuple(names)
         return cls(
-            known,
+            _keep_unless_positions(names),
             reads_only_pairs=not behaviors.reads_edge_columns,
             reads_times_by_cell=not behaviors.reads_times_in_one_format,
+            users=users if behaviors.knows_untrained_users else None,
         )
 
-    def select(self, first: int, size: int) -> ClientNames:
-        """Return the names of consecutive clients."""
-        return self if self.names is None else replace(self, names=self.names[first : first + size])
+    def select(self, clients: Sequence[int]) -> ClientNames:
+        """Return the names of a group, whose files number its members from 0."""
+        if self.names is None:
+            return replace(self, users=None)
+        names = tuple(self.names[client] for client in clients)
+        if self.users is None:
+            return replace(self, names=names)
+        current = set(self.names)
+        held_out = (name for name in self.users.clients if name not in current)
+        return replace(self, names=names, users=DataUsers(names, (*held_out, *self.users.others)))
 
-    def find(self, labels: Sequence[str], count: int, ids: ClientIds | None = None) -> ClientMatch:
-        """Find some of `count` clients. Without `ids`, the labels are names, unless more of them fit as positions."""
-        numbers = map(parse_whole_number, labels)
-        by_position = [number if number is not None and 0 <= number < count else UNKNOWN for number in numbers]
+    def undo_validation(self, count: int) -> tuple[ClientNames, list[int]]:
+        """Return the clients of the run without `validation`, and the position here of each, or UNTRAINED."""
+        if self.users is None or len(self.users.clients) == count:
+            return self, list(range(count))
+        position_of = {name: position for position, name in enumerate(self.names or map(str, range(count)))}
+        positions = [position_of.get(name, UNTRAINED) for name in self.users.clients]
+        return replace(self, names=_keep_unless_positions(self.users.clients)), positions
+
+    def find(
+        self, labels: Sequence[str], count: int, ids: ClientIds | None = None, *, needs_all: bool = False
+    ) -> ClientMatch:
+        """Find some of `count` clients. Without `ids`, the labels are names, unless more of them fit as positions.
+
+        `needs_all` says that the file must list every client.
+        """
+        whole, positions = self.undo_validation(count)
+        match = whole._match(labels, len(positions), ids)
+        if whole is self:
+            return match
+        here = [position if position < 0 else positions[position] for position in match.positions]
+        # A table may have been written for the positions that `validation` leaves.
+        if needs_all and match.ids == "positions" and whole.names is not None and not set(range(count)) <= set(here):
+            alone = replace(self, users=None)._match(labels, count, ids)
+            if sorted(alone.positions) == list(range(count)):
+                return alone
+        return replace(match, positions=here)
+
+    def _match(self, labels: Sequence[str], count: int, ids: ClientIds | None) -> ClientMatch:
+        by_name = self.find_by_name(labels) if self.names or self.users else [UNKNOWN] * len(labels)
+        by_position = []
+        for number, named in zip(map(parse_whole_number, labels), by_name, strict=True):
+            if number is not None and 0 <= number < count:
+                by_position.append(number)
+            else:
+                # Such a user fits both readings, and so favors neither.
+                by_position.append(UNTRAINED if named == UNTRAINED else UNKNOWN)
         numbered = f"clients are numbered 0 to {count - 1}"
         if self.names is None:
             has_text = any(parse_whole_number(label) is None and re.search(r"[^\W\d]", label) for label in labels)
-            hint = "; if the data name them, remove data.clients" if has_text else ""
+            hint = "; if the data name them, remove data.clients" if has_text and self.users is None else ""
             return ClientMatch(by_position, numbered + hint)
-        by_name = self.find_by_name(labels)
         if ids == "positions":
             return ClientMatch(by_position, numbered)
         if ids is None and by_position.count(UNKNOWN) < by_name.count(UNKNOWN):
@@ -94,14 +151,14 @@ class ClientNames:
             row = next(row for row, position in enumerate(by_position) if position != by_name[row])
             other = f"counted from 0, {labels[row].strip()} would be the client {self.names[by_position[row]]}"
             warning = f"its numbers are read as the data's client names; {other}; {_ask('names', 'positions')}"
-        return ClientMatch(by_name, f"the data's clients are {self.describe()}", warning)
+        return ClientMatch(by_name, f"the data's clients are {self.describe()}", warning, "names")
 
     def find_rows(self, labels: Sequence[str] | None, count: int, ids: ClientIds | None = None) -> ClientMatch:
         """Find the clients of a file with one row for each. If no label is of use, the rows' order counts."""
         in_order = list(range(count))
         if labels is not None:
             match = self.find(labels, count, ids)
-            is_named = self.names is not None and ids != "positions" and max(self.find_by_name(labels)) != UNKNOWN
+            is_named = self.names is not None and ids != "positions" and max(self.find_by_name(labels)) >= 0
             if UNKNOWN not in match.positions or (self.names is not None and ids == "names"):
                 return match
             # R and spreadsheets count from 1.
@@ -117,11 +174,19 @@ class ClientNames:
         return ClientMatch(in_order, "", warning)
 
     def find_by_name(self, labels: Sequence[str]) -> list[int]:
-        """Return the position of each name, or UNKNOWN. Case and a number's spelling count only to tell names apart."""
-        exact = {_strip(name): position for position, name in enumerate(self.names or ())}
+        """Return the position of each name, UNKNOWN or UNTRAINED.
+
+        Case and a number's spelling count only to tell names apart.
+        """
+        exact = {}
+        if self.users is not None:
+            numbered = () if self.names is None else self.users.clients
+            exact = dict.fromkeys(map(_strip, (*numbered, *self.users.others)), UNTRAINED)
+        exact |= {_strip(name): position for position, name in enumerate(self.names or ())}
         loose: dict[str, int] = {}
         for name, position in exact.items():
-            loose[_fold(name)] = UNKNOWN if _fold(name) in loose else position
+            if loose.setdefault(_fold(name), position) != position:
+                loose[_fold(name)] = UNKNOWN
         return [exact.get(_strip(label), loose.get(_fold(label), UNKNOWN)) for label in labels]
 
     def describe(self) -> str:
@@ -130,7 +195,7 @@ class ClientNames:
         return ", ".join(name[:40] for name in names[:8]) + (", ..." if len(names) > 8 else "")
 
     def _describe_positions(self, labels: Sequence[str], positions: Sequence[int]) -> str:
-        row = next(row for row, position in enumerate(positions) if position != UNKNOWN)
+        row = next(row for row, position in enumerate(positions) if position >= 0)
         example = f"{labels[row].strip()} is the client {(self.names or ())[positions[row]]}"
         return f"its numbers are read as positions from 0, so {example}; {_ask('positions', 'names')}"
 
@@ -145,6 +210,12 @@ def parse_whole_number(label: str) -> int | None:
         return None
     number = Decimal(label.replace(",", "."))
     return int(number) if number == int(number) else None
+
+
+def _keep_unless_positions(names: Sequence[str] | None) -> tuple[str, ...] | None:
+    if names is None or all(name == str(position) for position, name in enumerate(names)):
+        return None
+    return tuple(names)
 
 
 def _ask(taken: str, other: str) -> str:

@@ -29,8 +29,12 @@ def naming_clients(names: ClientNames) -> Iterator[None]:
 
 def get_client_names(data: ClientData, first_format: int | None = None) -> ClientNames:
     """Return the names of loaded data's clients, for a run that began in `first_format`."""
-    names = data.names_of_clients if isinstance(data, Partitioned) else None
-    return ClientNames.create(names if names and len(names) == data.num_clients else None, first_format)
+    if not isinstance(data, Partitioned):
+        return ClientNames.create(None, first_format)
+    names = data.names_of_clients
+    if names and len(names) != data.num_clients:
+        return ClientNames.create(None, first_format)
+    return ClientNames.create(names or None, first_format, data.data_users)
 
 
 def predict_client_names(config: Any, count: int) -> ClientNames | None:

@@ -12,6 +12,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core import ScenarioError
+from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
@@ -81,7 +82,9 @@ class Leaf(DatasetConfig):
         is_train = starts < sum(map(len, train.values()))
         splitter = TokenWindowSplitter(width - 1, 1, 0.0, self.targets)
         data = splitter.gather_windows(tokens, starts, owners, is_train, len(LEAF_ALPHABET))
-        return replace(data, names_of_clients=tuple(train))
+        untrained = tuple(name for name in test if name not in train)
+        users = DataUsers(tuple(train), untrained) if untrained else None
+        return replace(data, names_of_clients=tuple(train), data_users=users)
 
 
 def _read_users(directory: Path, width: int = 0) -> tuple[dict[str, str], int]:

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError, TargetSpec
+from fedsim.core.client_names import DataUsers
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.data import Inputs, TargetArray
 from fedsim.core.model_input_fields import InputFields
@@ -71,6 +72,7 @@ class Partitioned:
     shift : the rotation and the noise that are applied when a row of `x` is read.
     domains : the domain of each example, if there are several.
     names_of_clients : the name of each client, if the data give them any.
+    data_users : all users of the data, if a split leaves some without a training example.
     time_split : how further examples are held out, if not at random.
     given_arrays : how the user's own arrays were read.
     fingerprints : the hashes by which a later run recognizes these examples.
@@ -105,6 +107,7 @@ class Partitioned:
     shift: FeatureShift | None = field(default=None, kw_only=True)
     domains: ExampleDomains | None = field(default=None, kw_only=True)
     names_of_clients: tuple[str, ...] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
+    data_users: DataUsers | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     time_split: TimeSplit | None = field(default=None, kw_only=True)
     given_arrays: GivenArrays | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     fingerprints: Fingerprints | None = field(default=None, kw_only=True, compare=False, metadata={"unhashed": True})

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames, parse_whole_number
+from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, ClientNames, parse_whole_number
 from fedsim.tabular.cells import find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
@@ -38,6 +38,8 @@ def read_edges(
 
     `strict=False` reads the file as leniently as fedsim 0.1 did. It ignores all columns after the second, and skips
     lines with only one column.
+
+    A user without a training row has the id UNTRAINED.
 
     Raises
     ------
@@ -164,4 +166,4 @@ def _find_edge_row_error(fields: list[str], ids: list[int], allowed: str) -> str
         return f"an edge must be only two client ids, got {text}; {advice}"
     if UNKNOWN in ids:
         return f"an edge must be two client ids ({allowed}), got {text}"
-    return f"an edge must join two different clients, got {text}" if ids[0] == ids[1] else None
+    return f"an edge must join two different clients, got {text}" if ids[0] == ids[1] != UNTRAINED else None

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo, Problem
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, parse_whole_number
+from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, parse_whole_number
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.contact_times import find_decimal_mark
 from fedsim.graphs.edge_columns import DIRECTION, END_TIME, TIME, list_names
@@ -41,10 +41,15 @@ class ListedEdges:
 
     @staticmethod
     def create(num_clients: int, pairs: Ids, directed: Mask | bool, rounds: Ids | None = None) -> ListedEdges:
-        """Turn rows of (source, target) and of (first, last) into arcs. An undirected edge gives two."""
+        """Turn rows of (source, target) and of (first, last) into arcs. An undirected edge gives two.
+
+        The edges of users without a training row are left out.
+        """
         arcs = np.hstack([pairs, np.zeros_like(pairs) if rounds is None else rounds])
         reverse = arcs[~np.broadcast_to(directed, len(arcs))][:, [1, 0, 2, 3]]
-        return ListedEdges(num_clients, *np.unique(np.vstack([arcs, reverse]), axis=0).T.copy())
+        arcs = np.vstack([arcs, reverse])
+        joins_clients = (arcs[:, :2] != UNTRAINED).all(axis=1)
+        return ListedEdges(num_clients, *np.unique(arcs[joins_clients], axis=0).T.copy())
 
     @cached_property
     def union(self) -> Graph:
@@ -124,9 +129,9 @@ def _find_clients(
 ) -> Ids:
     """Find each edge's clients. A recorded network has IDs of its own, which go to unnamed clients in order."""
     labels = list(table.nodes or dict.fromkeys(label for _, ends in table.rows for label in ends))
-    count = world.num_clients
-    names = world.client_names
-    match = names.find(labels, count, ids)
+    match = world.client_names.find(labels, world.num_clients, ids)
+    names, positions = world.client_names.undo_validation(world.num_clients)
+    count = len(positions)
     has_own_ids = may_renumber and UNKNOWN in match.positions and all(labels)
     if has_own_ids and (names.names is None or ids == "positions"):
         if len(labels) != count:
@@ -138,7 +143,7 @@ def _find_clients(
             labels.sort(key=lambda label: parse_whole_number(label) or 0)
         order = f"its nodes {', '.join(labels[:3])}, ... become the clients 0 to {count - 1}"
         warning = None if ids == "positions" else f"{order}; set `client_ids: positions` to confirm"
-        match = ClientMatch(list(range(count)), match.allowed, warning)
+        match = ClientMatch(positions, match.allowed, warning)
     return look_up_ends(path, table.rows, labels, match)
 
 

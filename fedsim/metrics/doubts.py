@@ -38,7 +38,10 @@ OVERRUNS = (
     "rounds that outlast round_s add over 5 % to the time, while the log advances only by round_s; "
     "set `pace: ready` on the trace, or raise round_s"
 )
-MIXED_CLOCKS = "this branch and its parent do not both follow the time on a log"
+MIXED_CLOCKS = (
+    "this branch does not continue from its parent's time on a log, because it adds or removes the trace, or changes "
+    "its round_s or its start"
+)
 
 _FROM_DRAWS = re.compile(r"probe_(?:(?:factor_)?(?:bias2|variance)(?:_exact)?|error)(?:\.(.+))?")
 _FROM_INFLUENCE = (OBJECTIVE_TV, "group_weight", "attacker_weight", "weight_by_tenth")

@@ -144,9 +144,9 @@ def _load_entries(path: Path, digest: str) -> Entries:
 def _choose_devices(path: Path, entries: Entries, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
     """Return the entry of each client: the one with its name if all have one, and otherwise the entries in turn."""
     scope, members = get_file_scope(world)
-    clients: list[int] = members.tolist()
+    names, positions = scope.client_names.undo_validation(scope.num_clients)
+    clients: list[int] = np.flatnonzero(np.array(positions) >= 0)[members].tolist()
     in_turn = [client % len(entries) for client in clients]
-    names = scope.client_names
     if names.names is None or ids == "positions":
         return in_turn
     entry_of = {client: entry for entry, client in enumerate(names.find_by_name([str(key) for key, _ in entries]))}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from math import fsum
 from typing import Annotated
@@ -12,7 +12,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch
+from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, ClientNames
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 
@@ -83,16 +83,13 @@ class GroupEnvironment(EnvironmentInfo):
     def create(cls, outer: EnvironmentInfo, members: Ids, seed: int) -> GroupEnvironment:
         """Return the environment of some of `outer`'s clients."""
         counts = outer.label_counts
-        names = outer.client_names
-        if names.names is not None:
-            names = replace(names, names=tuple(names.names[client] for client in members.tolist()))
         return cls(
             seed,
             len(members),
             None if counts is None else lambda: np.asarray(counts())[members],
             outer.folder,
             outer.input_hash,
-            client_names=names,
+            client_names=outer.client_names.select(members.tolist()),
             outer=outer,
             members=members,
         )
@@ -115,8 +112,12 @@ def get_file_scope(world: EnvironmentInfo) -> tuple[EnvironmentInfo, Ids]:
     return world, np.arange(world.num_clients)
 
 
-def compute_boundaries(groups: Sequence[GroupMembers], num_clients: int) -> tuple[int, ...]:
+def compute_boundaries(
+    groups: Sequence[GroupMembers], num_clients: int, names: ClientNames | None = None
+) -> tuple[int, ...]:
     """Return 0 and the cumulative sizes of the groups. Cumulative shares are rounded, so that no client is lost.
+
+    With `names`, the listed users without a training row do not count.
 
     >>> compute_boundaries([GroupMembers(size=2), GroupMembers(), GroupMembers(share=0.3)], 10)
     (0, 2, 7, 10)
@@ -126,6 +127,9 @@ def compute_boundaries(groups: Sequence[GroupMembers], num_clients: int) -> tupl
     is_open = (counts == 0) & (shares == 0)
     if not counts.any():
         shares[is_open] = max(1.0 - fsum(shares), 0.0)
+    if names is not None and names.users is not None:
+        for k, group in enumerate(groups):
+            counts[k] -= _find_listed(group, names, num_clients).positions.count(UNTRAINED)
     by_share = np.rint(np.cumsum(shares) * num_clients).astype(int).tolist()
     counts[is_open] = max(num_clients - counts.sum() - by_share[-1], 0)
     return (0, *(np.cumsum(counts) + by_share).tolist())
@@ -133,18 +137,23 @@ def compute_boundaries(groups: Sequence[GroupMembers], num_clients: int) -> tupl
 
 def find_listed_clients(group: GroupMembers, world: EnvironmentInfo) -> ClientMatch:
     """Find the clients that a group lists."""
-    return world.client_names.find([str(label) for label in group.clients or ()], world.num_clients, group.client_ids)
+    return _find_listed(group, world.client_names, world.num_clients)
+
+
+def _find_listed(group: GroupMembers, names: ClientNames, count: int) -> ClientMatch:
+    return names.find([str(label) for label in group.clients or ()], count, group.client_ids)
 
 
 def assign_clients(groups: Sequence[GroupMembers], world: EnvironmentInfo) -> Membership:
     """Give valid groups the clients that they list, and deal the others out in order."""
-    boundaries = compute_boundaries(groups, world.num_clients)
+    boundaries = compute_boundaries(groups, world.num_clients, world.client_names)
     if not any(group.clients for group in groups):
         return Membership(boundaries)
     order = np.full(world.num_clients, UNKNOWN)
     for group, first in zip(groups, boundaries, strict=False):
         if group.clients:
-            order[first : first + len(group.clients)] = find_listed_clients(group, world).positions
+            members = [client for client in find_listed_clients(group, world).positions if client != UNTRAINED]
+            order[first : first + len(members)] = members
     is_free = order == UNKNOWN
     order[is_free] = np.delete(np.arange(world.num_clients), order[~is_free])
     return Membership(boundaries, order)
@@ -178,10 +187,10 @@ def check_group_members(groups: Sequence[GroupMembers], world: EnvironmentInfo) 
         for index, (label, client) in enumerate(zip(group.clients, match.positions, strict=True)):
             if client == UNKNOWN:
                 yield f"groups.{k}.clients.{index}", f"{label} does not exist ({match.allowed})"
-            elif client in listed:
+            elif client in listed and client != UNTRAINED:
                 yield f"groups.{k}.clients.{index}", f"{label} is listed twice; a client belongs to one group"
             listed.add(client)
-    ends = compute_boundaries(groups, world.num_clients)
+    ends = compute_boundaries(groups, world.num_clients, world.client_names)
     if ends[-1] != world.num_clients:
         remedy = "; add a group without a size for the others" if ends[-1] < world.num_clients else ""
         yield "groups", f"the sizes add up to {ends[-1]}, but there are {world.num_clients} clients{remedy}"

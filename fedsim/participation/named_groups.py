@@ -180,14 +180,14 @@ def check_named_groups(groups: GroupsByName, world: EnvironmentInfo | None) -> I
             yield ("groups", name), "a group's name may have up to 60 letters, digits, spaces, _ and -; rename it"
     problems = list(check_group_keys(listed))
     if world is not None and not problems:
-        problems = list(check_group_members(listed, world)) or list(_check_speed_lists(listed, world.num_clients))
+        problems = list(check_group_members(listed, world)) or list(_check_speed_lists(listed, world))
     for key, message in problems:
         section, *inner = key.split(".")
         yield (section, names[int(inner[0])], *inner[1:]) if inner else (section,), message
 
 
-def _check_speed_lists(groups: list[NamedGroup], num_clients: int) -> Iterator[tuple[str, str]]:
-    ends = compute_boundaries(groups, num_clients)
+def _check_speed_lists(groups: list[NamedGroup], world: EnvironmentInfo) -> Iterator[tuple[str, str]]:
+    ends = compute_boundaries(groups, world.num_clients, world.client_names)
     for k, group in enumerate(groups):
         size = ends[k + 1] - ends[k]
         for key, value in group.speeds.items():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from itertools import compress
 from pathlib import Path
@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
-from fedsim.core.client_names import UNKNOWN, ClientIds
+from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.columns import USUAL_NAMES
 from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
@@ -77,20 +77,26 @@ def read_client_table(
 ) -> NumericTable:
     """Read the numeric columns `names`, and the column `client` as positions among `world`'s clients.
 
-    The row of an unknown client is left out, and recorded as an error like a row that cannot be read.
+    The row of an unknown client is left out, and recorded as an error like a row that cannot be read. A user without
+    a training row needs no valid values, and is left out too.
     """
     table = read_table(path, names, decimal, label=client, label_hint=label_hint, percent=percent)
     distinct = list(dict.fromkeys(table.labels))
-    match = world.client_names.find(distinct, world.num_clients, ids)
+    match = world.client_names.find(distinct, world.num_clients, ids, needs_all=True)
     position_of = dict(zip(distinct, match.positions, strict=True))
     clients = np.array([position_of[label] for label in table.labels], np.float64)
-    known = clients != UNKNOWN
+    known = clients >= 0
     unknown = table.build_invalid_row_errors(
-        ~known, client, lambda row: f"{table.labels[row][:40] or 'an empty name'} does not exist ({match.allowed})"
+        clients == UNKNOWN,
+        client,
+        lambda row: f"{table.labels[row][:40] or 'an empty name'} does not exist ({match.allowed})",
     )
+    unread = world.client_names.find(list(table.unread_labels.values()), world.num_clients, match.ids).positions
+    spared = {line for line, position in zip(table.unread_labels, unread, strict=True) if position == UNTRAINED}
+    table = replace(table, parse_problems=tuple(one for one in table.parse_problems if one.line not in spared))
     if not known.any():
         table.raise_if_rows_invalid(unknown)
-    if known.all():
+    if not unknown:
         warn_about_reading(path, match.warning)
     columns = {name: values[known] for name, values in {**table.columns, "client": clients}.items()}
     labels = tuple(compress(table.labels, known))

@@ -17,11 +17,13 @@ from fedsim.data.npz import Npz
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_parsing import parse_table
+from fedsim.data.reading.table_pooled_split import mark_rows_from
 from fedsim.data.table import Table
 from fedsim.data.traits import read_data_traits
 from fedsim.graphs.topology import EdgeList, list_edges
 from fedsim.participation.devices import build_process_and_clock
 from fedsim.participation.traces.nesting import find_traces
+from fedsim.participation.traces.pace import assume_short_rounds
 from fedsim.scenario.checks.consistency import list_client_files
 from fedsim.scenario.checks.features import list_traces
 from fedsim.scenario.scenario import Scenario
@@ -42,6 +44,30 @@ def shifted_copies_by_days(scenario: Scenario) -> bool:
     """Return whether a trace had copies of its devices that a new run shifts by weeks."""
     is_random = any(trace.assign == "random" for trace in list_traces(scenario.effective_participation))
     return is_random and _reads_differently(scenario, _read_shifts, "shifts_copies_by_weeks")
+
+
+def misread_durations(scenario: Scenario) -> bool:
+    """Return whether a log's durations were read in another unit."""
+    traces = list_traces(scenario.effective_participation)
+    names_column = any(trace.columns is not None and trace.columns.duration for trace in traces)
+    return names_column and _reads_differently(scenario, _read_sessions, "finds_duration_units")
+
+
+def misread_written_times(scenario: Scenario) -> bool:
+    """Return whether `test_after` or `between` stood for another time."""
+    has_split = isinstance(scenario.data, Table) and scenario.data.test_after is not None
+    if has_split and _reads_differently(scenario, _read_test_rows, "reads_times_like_column"):
+        return True
+    has_period = any(trace.between for trace in list_traces(scenario.effective_participation))
+    return has_period and _reads_differently(scenario, _read_sessions, "reads_times_like_column")
+
+
+def mistook_untrained_users(scenario: Scenario) -> bool:
+    """Return whether a user without a training row made a file's IDs go to other clients."""
+    sections = scenario.effective_participation, scenario.devices, scenario.strategy
+    if not isinstance(scenario.data, Table | Npz) or not list_client_files(sections, scenario.folder):
+        return False
+    return _reads_differently(scenario, _read_client_files, "knows_untrained_users")
 
 
 def misread_directed_edges(scenario: Scenario) -> bool:
@@ -160,7 +186,8 @@ def _read_contact_rounds(scenario: Scenario) -> list[Any]:
 
 def _read_client_files(scenario: Scenario) -> list[Any]:
     world = _describe_world(scenario)
-    process, clock = build_process_and_clock(scenario.participation, scenario.devices, world)
+    process, clock = build_process_and_clock(scenario.effective_participation, scenario.devices, world)
+    assume_short_rounds(process, min(scenario.rounds, _COMPARED_ROUNDS))
     values: list[Any] = [process.cohort(round) for round in range(1, min(scenario.rounds, _COMPARED_ROUNDS) + 1)]
     if clock is not None:
         values += [clock.steps_per_s, clock.up_bytes_per_s, clock.down_bytes_per_s]
@@ -173,6 +200,18 @@ def _read_client_files(scenario: Scenario) -> list[Any]:
 def _read_shifts(scenario: Scenario) -> list[Any]:
     process = scenario.effective_participation.process(_describe_world(scenario))
     return [one.trace.shifts_s for one in find_traces(process)]
+
+
+def _read_sessions(scenario: Scenario) -> list[Any]:
+    process = scenario.effective_participation.process(_describe_world(scenario))
+    traces = [one.trace for one in find_traces(process)]
+    return [part for trace in traces for part in (trace.start_s, trace.end_s, trace.begin_s, trace.until_s)]
+
+
+def _read_test_rows(scenario: Scenario) -> list[Any]:
+    assert isinstance(scenario.data, Table)
+    assert scenario.data.test_after is not None
+    return [mark_rows_from(scenario.data.test_after, parse_table(scenario.data, scenario.folder))]
 
 
 def _read_split(scenario: Scenario) -> list[Any]:

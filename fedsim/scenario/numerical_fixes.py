@@ -24,7 +24,7 @@ from fedsim.participation.processes.groups import Groups
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.privacy.pld import MAX_USES, MIN_DELTA, MIN_DELTA_PER_USE
-from fedsim.scenario.checks.features import has_dropouts, list_traces
+from fedsim.scenario.checks.features import has_dropouts, has_ready_pace, list_traces
 from fedsim.scenario.checks.idle_settings import find_zero_rate, walk_scenario
 from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
@@ -36,9 +36,12 @@ from fedsim.scenario.misread_inputs import (
     misread_client_files,
     misread_contact_times,
     misread_directed_edges,
+    misread_durations,
     misread_final_semicolons,
     misread_split_file,
     misread_times,
+    misread_written_times,
+    mistook_untrained_users,
     shifted_copies_by_days,
 )
 from fedsim.scenario.plugins import collect_plugin_sources
@@ -227,7 +230,18 @@ def _recomputed_with_other_masks(scenario: Scenario) -> bool:
     return re.search(rb'"gradient_checkpointing"\s*:\s*true', config) is not None
 
 
+def _could_wait_beyond_budget(scenario: Scenario) -> bool:
+    if scenario.stop is None or scenario.stop.max_virtual_s is None:
+        return False
+    participation = scenario.effective_participation
+    return has_ready_pace(participation) or (scenario.buffered_server is not None and participation.kind != "full")
+
+
 IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
+    "finds_duration_units": misread_durations,
+    "reads_times_like_column": misread_written_times,
+    "knows_untrained_users": mistook_untrained_users,
+    "keeps_time_budget": _could_wait_beyond_budget,
     "recomputes_with_same_masks": _recomputed_with_other_masks,
     "counts_time_on_log": _ignored_waiting,
     "peers_stay_for_messages": _let_peers_leave_early,

@@ -9,11 +9,12 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, is_dataclass, replace
-from datetime import date
+from datetime import timedelta
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.serialization import get_config_options
+from fedsim.core.config.time_values import convert_time_value
 from fedsim.metrics.passwords import hide_address_password
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import PluginNameWithObject, PythonObjectInScenario
@@ -295,11 +296,12 @@ def _python_value_to_yaml_node(
     """
     # The extension point describes the plugins that the scenario key accepts. It recognizes plugin objects.
     location = SourceLocation(DICT_FILE_NAME)
+    if type(value) not in SCALAR_TYPES:
+        value = convert_time_value(value)
+    if isinstance(value, timedelta) and path and path[-1].endswith("_s"):
+        value = value.total_seconds()
     if type(value) in SCALAR_TYPES:
         return ScalarNode(value, location)
-    # PyYAML turns the dates of `between` into objects.
-    if isinstance(value, date):
-        return ScalarNode(value.isoformat(), location)
     allowed = get_values_allowed_by_annotation(annotation)
     extension_point = extension_point or allowed.extension_point
     if isinstance(value, PluginNameWithObject):

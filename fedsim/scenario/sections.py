@@ -373,7 +373,7 @@ class EarlyStoppingConfig:
     """Stop the run if the monitored metric is worse than a threshold at a given round. List [round, threshold] pairs,
     for example [[20, 0.5], [40, 0.7]]."""
     max_virtual_s: Annotated[float, Gt(0)] | None = None
-    """Stop when the simulated time exceeds this many seconds."""
+    """A budget of simulated seconds. No round starts after it, but one that has started is completed."""
     max_bytes: Count | None = None
     """Stop when the total number of bytes sent, uplink plus downlink, reaches this value."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -31,13 +32,14 @@ def read_frame(path: Path) -> pd.DataFrame:
         raise ReadError(path, f"cannot be read as Parquet: {error}") from error
 
 
-def read_parquet_cells(path: Path) -> TableCells:
-    """Return the columns and any named index as text. The `lines` count the rows from 1."""
+def read_parquet_cells(path: Path, partition: Mapping[str, str]) -> TableCells:
+    """Return the columns, any named index and the keys of `partition` as text. The `lines` count the rows from 1."""
     from fedsim.tabular.arrow_reader import ArrowColumn
 
     frame = read_frame(path)
     if named := [name for name in frame.index.names if isinstance(name, str) and name not in frame.columns]:
         frame = frame.reset_index(named)
+    frame = frame.assign(**{key: value for key, value in partition.items() if key not in frame.columns})
     cells = TableCells(path, tuple(map(strip_and_normalize_unicode, frame.columns)), 0, None)
     cells.columns = [ArrowColumn(_format_column(series)) for _, series in frame.items()]
     cells.lines = np.arange(len(frame)) + 1

@@ -41,6 +41,7 @@ _TEXT_FORMATS = {
     **dict.fromkeys(("%m.%d.%Y", "%m.%d.%y", "%y%b%d", "%Y-%d-%m"), _UNLIKELY),
     **{mark.join(("%y", "%b", "%d")): _UNLIKELY for mark in "/-. "},
 }
+USUAL_TEXT_FORMATS = tuple(format for format, rank in _TEXT_FORMATS.items() if rank == _USUAL)
 _DIGIT_CLOCKS = ("", "%H", "%H%M", "%H%M%S")
 _DIGIT_FORMATS = {
     **dict.fromkeys(("%Y%m", *(f"%Y%m%d{clock}" for clock in _DIGIT_CLOCKS)), _USUAL),
@@ -215,7 +216,7 @@ class _Column:
             dates = {format: rank for format, rank in _DIGIT_FORMATS.items() if _is_recent(parse_dates(sample, format))}
             return {NUMBER: _USUAL} | dates
         counts = {format: int(np.isfinite(parse_dates(sample, format)).sum()) for format in _TEXT_FORMATS}
-        usual = max((format for format, rank in _TEXT_FORMATS.items() if rank == _USUAL), key=counts.__getitem__)
+        usual = max(USUAL_TEXT_FORMATS, key=counts.__getitem__)
         most = max(1, *counts.values())
         return {format: rank for format, rank in _TEXT_FORMATS.items() if format == usual or counts[format] == most}
 

@@ -175,7 +175,7 @@ def test_departures_follow_the_time_on_the_log():
     assert [int(departures.find_departed(round).sum()) for round in range(1, 5)] == [0, 0, 1, 3]
 
 
-@pytest.mark.parametrize(("trace", "times"), [(TRACE, [10, 20, 30, 40, 50]), (READY, [10, 20, 30, 110])])
+@pytest.mark.parametrize(("trace", "times"), [(TRACE, [10, 20, 30, 40, 50]), (READY, [10, 20, 30])])
 def test_the_stop_and_a_budget_use_the_time_on_the_log_without_devices(trace, times, capsys):
     run = fedsim.run(describe(participation=trace, stop={"max_virtual_s": 45}, evaluate={"every": 1}), out="a")
     assert read_times(run) == times

@@ -19,8 +19,8 @@ from fedsim.participation.schedules.statistics import (
     correlate_labels_with_participation,
 )
 from fedsim.participation.trace_fitting import AvailabilityMatrix
-from fedsim.participation.traces.options import UNIT_S
-from fedsim.participation.traces.statistics import LogSummary, choose_unit
+from fedsim.participation.traces.statistics import LogSummary
+from fedsim.tabular.durations import UNIT_S, choose_unit
 
 MAX_BINS = 60
 MAX_LABELS = 20

@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError, TargetSpec
+from fedsim.core.client_names import DataUsers
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
@@ -135,6 +136,7 @@ def partition_arrays(
                 f"data.clients: {clients} given, but {column} in {source} has {count} distinct values; remove `clients`"
             )
         clients = count
+        users = None
         if chosen_rows is not None:
             test = x[test_rows], y[test_rows]
             test_owners = find_clients_by_id(test_ids, np.unique(ids))
@@ -151,12 +153,15 @@ def partition_arrays(
         elif _has_test_client_ids(arrays, partition.column):
             test_ids = _read_client_ids(source, arrays, f"{partition.column}_test")
             test_owners = find_clients_by_id(test_ids, np.unique(ids))
+            if len(untrained := test_ids[test_owners == NO_CLIENT]):
+                users = DataUsers(_list_names(ids), _list_names(untrained))
         else:
             test_owners = np.full(len(test[1]), NO_CLIENT)
         partitioned = build_partitioned_dataset(
             x, y, owners, clients, targets.num_classes, train=train, test=test, divisor=divisor
         )
-        partitioned = replace(assign_test_examples(partitioned, test_owners), names_of_clients=_name_clients(ids))
+        partitioned = assign_test_examples(partitioned, test_owners)
+        partitioned = replace(partitioned, names_of_clients=_name_clients(ids), data_users=users)
     else:
         if clients is None or not isinstance(partition, PooledDataPartition):
             raise ScenarioError(
@@ -222,7 +227,12 @@ def _name_clients(ids: Array) -> tuple[str, ...] | None:
     distinct = np.unique(ids)
     if distinct.dtype.kind in "iu" and np.array_equal(distinct, np.arange(len(distinct))):
         return None
-    return tuple(name.decode(errors="replace") if isinstance(name, bytes) else str(name) for name in distinct.tolist())
+    return _list_names(distinct)
+
+
+def _list_names(ids: Array) -> tuple[str, ...]:
+    distinct = np.unique(ids).tolist()
+    return tuple(name.decode(errors="replace") if isinstance(name, bytes) else str(name) for name in distinct)
 
 
 def _read_domains(source: str, arrays: Mapping[str, Array], partition: Domains) -> tuple[Ints, ExampleDomains]:

@@ -1,9 +1,10 @@
-"""Read a column of times as release 0.8 did, so that its stored runs keep the order of their rows."""
+"""Read times as earlier releases did, so that their stored runs keep the order and the split of their rows."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
 
@@ -74,3 +75,19 @@ def _parse(cells: Sequence[str], formats: Sequence[str]) -> Vector:
         moments = pd.to_datetime(texts[unread], format=format, errors="coerce", utc=True)
         seconds[unread] = (moments - pd.Timestamp("1970-01-01", tz="UTC")) / pd.Timedelta(seconds=1)
     return seconds
+
+
+def read_written_time_as_in_0_10(written: float | str, file_format: str) -> float:
+    """Read `test_after` as an ISO date, in the file's format, or as a number. Numbers count as Unix seconds."""
+    import pyarrow as pa
+
+    from fedsim.tabular.times import NUMBER, TimeError, parse_times
+
+    text = written.strip() if isinstance(written, str) else np.format_float_positional(written, trim="-")
+    formats = [file_format, NUMBER]
+    if re.match(r"\d{4}-\d\d?-\d", text):
+        formats.insert(0, "%Y-%m-%d")
+    for format in formats:
+        with suppress(TimeError):
+            return float(parse_times(pa.array([text]), format).values[0])
+    raise TimeError(f"{text[:40]!r} cannot be read as a time; write it as in the file, or like 2024-01-31 14:05")

@@ -117,6 +117,8 @@ class ParsedTable:
     recordings : if the rows have been sorted by time, the rising number of the recording of each.
     time_format, time_steps : how the times were read, and `RowOrder.steps`.
     times : each row's time, if a column gives it.
+    written_time : one of these times, as the file writes it.
+    test_only_users : the client IDs that only the test file has.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -135,6 +137,8 @@ class ParsedTable:
     time_format: str | None = None
     time_steps: tuple[float, ...] = ()
     times: Vector | None = None
+    written_time: str = ""
+    test_only_users: tuple[str, ...] = ()
 
     @property
     def labels(self) -> tuple[LabelColumn, ...]:
@@ -220,6 +224,7 @@ class TableParser:
     _average: Callable[[Vector], Vector] | None = None
     _time_format: str | None = None
     _times: Vector | None = None
+    _written_time: str = ""
 
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
@@ -254,6 +259,7 @@ class TableParser:
         keep = self._select_complete_rows(features, labels, client, order)
         if self.keeps_unlabeled_rows:
             labels = [_mark_missing_labels(label, keep) for label in labels]
+        test_clients = None if client is None else self._find_clients_of_test_rows(client)
         table = ParsedTable(
             features=tuple(features),
             label=labels[0],
@@ -262,11 +268,13 @@ class TableParser:
             num_main_rows=main.num_rows,
             dropped_columns=dropped,
             warnings=(),
-            test_clients=None if client is None else self._find_clients_of_test_rows(client),
+            test_clients=test_clients,
             kept=() if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)]),
             sorted_by=sorted_by,
             time_format=self._time_format,
             times=self._times,
+            written_time=self._written_time,
+            test_only_users=self._list_test_only_users(client, test_clients),
             has_final_semicolons=any(file.has_final_semicolons for file in self.files),
         )
         rows = np.flatnonzero(keep)
@@ -316,6 +324,7 @@ class TableParser:
         doubt = reading.warning
         self._time_format = reading.format or None
         self._times = times
+        self._written_time = " ".join(column.cells.take([0])[0] for column in columns)
         order = order_rows(times, recordings, options)
         self._check_repeats(order, options, columns, doubt)
         if doubt is not None:
@@ -405,6 +414,14 @@ class TableParser:
         ids, test_ids = np.split(self._read_ids(find_column(main, client.name, "client")), [main.num_rows])
         known = dict(zip(ids.tolist(), client.values.tolist(), strict=True))
         return np.array([known.get(test_id, -1.0) for test_id in test_ids.tolist()])
+
+    def _list_test_only_users(self, client: LabelColumn | None, test_clients: Vector | None) -> tuple[str, ...]:
+        if client is None or test_clients is None:
+            return ()
+        test_file = self.files[1]
+        cells = test_file.column(find_column(test_file, client.name, "test_path")).cells
+        names = (cell.strip() for cell in cells.take(np.flatnonzero(test_clients < 0).tolist()))
+        return tuple(filter(None, dict.fromkeys(names)))
 
     def _read_train_and_test_column(self, index: int) -> TableColumn:
         """Return the values of one table column: the rows of the training file, then those of the test file."""

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import Examples, ScenarioError
+from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.wording import join_names_for_message
@@ -67,9 +68,19 @@ def load_table(
     """Return the examples. The fraction `validation` replaces the test set before rows are scaled and cut."""
     if not get_behaviors().compares_cells_as_written:
         return _load_as_release_0_2(config, seed, folder)
-    table = parse_table(config, folder)
-    uncache_if_large(table)
-    table, split = split_table(config, table, seed, folder, answers, validation)
+    whole = parse_table(config, folder)
+    uncache_if_large(whole)
+    table, split = split_table(config, whole, seed, folder, answers, validation)
+    users = None
+    if find_client_column(config, folder) is not None and (names := _list_users(whole)):
+        clients = split.names_of_clients or ()
+        if validation is not None and len(clients) < len(names):
+            clients = split_table(config, whole, seed, folder, answers, None)[1].names_of_clients or ()
+        if split.num_clients < len(names):
+            trained = set(clients)
+            users = DataUsers(clients, tuple(name for name in names if name not in trained))
+    del whole
+    split = replace(split, data_users=users)
     split = replace(split, fingerprints=fingerprint_table(table, split, has_windows=config.window is not None))
     ids = None if find_client_column(config, folder) is None else split.names_of_clients
     if config.text_columns:
@@ -94,6 +105,12 @@ def load_table(
     for array in (x, test.x):
         array.setflags(write=False)
     return normalize_data(replace(encoded, x=x[: table.num_main_rows], test=test, divisor=divisor), config.normalise)
+
+
+def _list_users(table: ParsedTable) -> tuple[str, ...]:
+    if table.client is None or table.client.texts is None:
+        return ()
+    return *table.client.texts, *table.test_only_users
 
 
 def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable, x: Array) -> Partitioned:

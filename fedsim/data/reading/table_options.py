@@ -46,8 +46,9 @@ class TableOptions(DatasetConfig):
     """`pooled` draws `test_fraction` and `validation` from all rows together, so that users with few rows are tested
     too. A user without a training row is then no client. `per_client` confirms the default split."""
     test_after: float | str | None = field(default=None, metadata=ADDED_LATER)
-    """Test on all rows from this value of `time` on, instead of `test_fraction`. Write it as in the file, or as an ISO
-    date. `validation` takes the latest rows before it. A user without a training row is no client."""
+    """Test on all rows from this value of `time` on, instead of `test_fraction`. Write it as in the file, or like
+    2024, 2024-03 or 2024-03-25. `validation` takes the latest rows before it. A user without a training row is no
+    client."""
     test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
 

@@ -5,23 +5,21 @@ A user who keeps no training row is no client. That user's held-out rows count o
 
 from __future__ import annotations
 
-import re
-from contextlib import suppress
 from dataclasses import replace
 from itertools import compress
 
 import numpy as np
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.rng import Mask, create_generator
 from fedsim.data.partitioned import Partitioned, assign_test_examples
 from fedsim.data.partitions.assignment import NO_CLIENT
+from fedsim.data.reading.legacy_times import read_written_time_as_in_0_10
 from fedsim.data.reading.table_columns import ColumnError, Ints, ParsedTable
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import splits_by_time
 from fedsim.data.reading.validation_set import use_validation_examples
-
-_ISO_DATE = re.compile(r"\d{4}-\d\d?-\d")
 
 
 def choose_test_rows(config: TableOptions, table: ParsedTable, seed: int) -> tuple[Ints, Ints]:
@@ -62,16 +60,23 @@ def check_client_count(config: TableOptions, count: int) -> None:
 
 def mark_rows_from(test_after: float | str, table: ParsedTable) -> Mask:
     """Mark the rows at this time or later. Raise ColumnError unless there are rows on both sides."""
+    from fedsim.tabular.times import NUMBER, TimeError
+    from fedsim.tabular.written_times import TimeScale, read_written_time
+
     assert table.times is not None
-    text = test_after.strip() if isinstance(test_after, str) else np.format_float_positional(test_after, trim="-")
-    start = _read_time(text, table.time_format)
     span = f"the data span {describe_time(table.times.min(), table)} to {describe_time(table.times.max(), table)}"
-    if start is None:
-        advice = "write it as in the file, or like 2024-01-31 14:05"
-        raise ColumnError("test_after", f"{text[:40]!r} cannot be read as a time; {advice}; {span}")
+    scale = TimeScale(table.time_format or NUMBER, table.times.min(), table.times.max())
+    try:
+        if get_behaviors().reads_times_like_column:
+            start = read_written_time(test_after, scale)
+        else:
+            start = read_written_time_as_in_0_10(test_after, scale.format)
+    except TimeError as error:
+        raise ColumnError("test_after", f"{error}; {span}") from None
     is_test = table.times >= start
     if is_test.all() or not is_test.any():
         part = "training" if is_test.any() else "test"
+        text = str(test_after).strip().removesuffix(".0")
         raise ColumnError("test_after", f"{text} leaves no {part} row; {span}, so choose a time between these")
     return is_test
 
@@ -81,21 +86,6 @@ def describe_time(time: float, table: ParsedTable) -> str:
     if table.time_format in (None, "number", "%s"):
         return np.format_float_positional(time, trim="-")
     return str(np.datetime64(int(time), "s")).replace("T", " ")
-
-
-def _read_time(text: str, file_format: str | None) -> float | None:
-    """Read an ISO date, a time in the file's format, or a number. Dates and numbers meet as Unix seconds."""
-    import pyarrow as pa
-
-    from fedsim.tabular.times import NUMBER, TimeError, parse_times
-
-    formats = [file_format or NUMBER, NUMBER]
-    if _ISO_DATE.match(text):
-        formats.insert(0, "%Y-%m-%d")
-    for format in formats:
-        with suppress(TimeError):
-            return float(parse_times(pa.array([text]), format).values[0])
-    return None
 
 
 def _mark_fraction(config: TableOptions, table: ParsedTable, rows: Ints, fraction: float, seed: int, key: str) -> Mask:

@@ -40,6 +40,11 @@ def find_test_set_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
 
 def find_test_set_warnings(config: TableOptions, table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
     """Yield the ways in which the test set misleads. The features of `split` are row numbers."""
+    if config.test_after is not None:
+        from fedsim.tabular.written_times import describe_missing_offset
+
+        if doubt := describe_missing_offset(config.test_after, table.written_time):
+            yield "test_after", doubt
     if config.test_after is not None and config.test_fraction != TableOptions.test_fraction:
         yield "test_fraction", "has no effect, because `test_after` chooses the test rows"
     if config.test_path is not None or config.test_after is not None or config.test_rows == "per_client":

@@ -26,6 +26,7 @@ from fedsim.engine.round.features import list_features
 from fedsim.engine.round.selection import END_OF_ROUND
 from fedsim.engine.run.open_backend import create_training_loop
 from fedsim.participation.departures import find_last_rounds
+from fedsim.participation.traces.pace import jumps_in_log
 from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario.plugins import find_plugins
 from fedsim.server.sampling_variance import restart_counts
@@ -99,6 +100,8 @@ def carry_state_over(
         state: RunState[Any] = _follow(saved, old, new, "state")
     except _CannotFollowError as error:
         raise refuse(_list_suspects(changes), f"the parent's value has shaped {error}") from None
+    if state.log_time is not None and jumps_in_log(parent.process, branch.process):
+        state.log_time = replace(state.log_time, is_mixed=True)
     return state
 
 

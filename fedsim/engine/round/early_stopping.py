@@ -29,6 +29,7 @@ class EarlyStopping:
     finite : whether the model is free of NaN and infinity.
     is_model_counted : whether the latest value is of the current model, so that patience ignores the next one.
         None until the first round or value; the checkpoints of release 0.1 may lack only such fields.
+    next_start_s : the simulated time at which the next round starts, if it may have to wait for clients.
     """
 
     latest_value: float = field(default=nan, metadata={SAVED_AS: "last"})
@@ -38,6 +39,7 @@ class EarlyStopping:
     virtual_s: float = 0.0
     finite: bool = True
     is_model_counted: bool | None = None
+    next_start_s: float | None = None
 
     def add_round(
         self, stop: EarlyStoppingConfig, values: Mapping[str, float], *, is_changed: bool, higher: bool
@@ -119,6 +121,10 @@ class EarlyStopping:
                     return f"{stop.metric} is {self.latest_value:g} in round {round}, worse than {value:g}"
         if stop.max_virtual_s is not None and self.virtual_s >= stop.max_virtual_s:
             return f"the simulated time is {self.virtual_s:g} s, stop.max_virtual_s is {stop.max_virtual_s:g}"
+        if stop.max_virtual_s is not None and (self.next_start_s or 0.0) >= stop.max_virtual_s:
+            return (
+                f"the next round would start at {self.next_start_s:g} s, stop.max_virtual_s is {stop.max_virtual_s:g}"
+            )
         if stop.max_bytes is not None and self.sent_bytes >= stop.max_bytes:
             return f"{self.sent_bytes:.0f} bytes have been sent, stop.max_bytes is {stop.max_bytes}"
         return None

@@ -16,6 +16,7 @@ from fedsim.engine.round.groups import ReportGroups
 from fedsim.engine.round.limits import ReportLimits
 from fedsim.engine.round.log_time import KeepLogTime
 from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.next_start import AnnounceBufferedStart, has_time_budget
 from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.privacy import PrivacyAccount
 from fedsim.engine.round.robustness import Robustness
@@ -33,6 +34,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     scenario = loop.experiment.scenario
     if scenario.buffered_server is None and experiment.behaviors.counts_time_on_log:
         yield KeepLogTime(loop)
+    if scenario.buffered_server is not None and has_time_budget(loop):
+        yield AnnounceBufferedStart(loop)
     if isinstance(loop, ServerLoop):
         if scenario.server.average_rounds is not None:
             yield AverageModels(loop, scenario.server.average_rounds)

@@ -8,6 +8,7 @@ from typing import Any
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.next_start import announce_next_start
 from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.metrics.doubts import IGNORED_WAITING, MIXED_CLOCKS, OVERRUNS, UNEQUAL_ROUNDS
 from fedsim.metrics.measured.time import VIRTUAL_S, VIRTUAL_WORK_S
@@ -48,7 +49,12 @@ class KeepLogTime(RoundFeature):
     def restore(self, state: RunState[Any]) -> None:
         time = state.log_time or LogTime()
         self._pace.restore(time)
-        self._has_next_round = self._pace.schedule_round(state.progress.round + 1, time)
+        self._schedule(state.progress.round + 1, time)
+
+    def _schedule(self, round: int, time: LogTime) -> None:
+        self._has_next_round = self._pace.schedule_round(round, time)
+        if self._pace.is_ready:
+            announce_next_start(self.loop, self._pace.get_start_s(round) if self._has_next_round else None)
 
     def between_rounds(self) -> tuple[str, str] | None:
         return None if self._has_next_round else ("stopped", NOBODY_COMES)
@@ -66,7 +72,7 @@ class KeepLogTime(RoundFeature):
         loop.state.log_time = time
         if self._pace.round_s is not None or work_s is not None:
             values[VIRTUAL_S] = time.elapsed_s
-        self._has_next_round = self._pace.schedule_round(record.number + 1, time)
+        self._schedule(record.number + 1, time)
         # A run's last round is evaluated.
         record.is_evaluated |= not self._has_next_round
         if record.number >= MIN_ROUNDS:
@@ -80,22 +86,29 @@ class KeepLogTime(RoundFeature):
         return LogTime(max((round - 1) * self._pace.round_s, earlier_s), is_mixed=round > 1)
 
     def finish(self) -> None:
-        self._warn(find_time_doubt(self.loop.experiment) or self._describe_overruns())
+        self._warn(self._find_doubt())
 
     def summarize(self) -> Summary:
         time = self.loop.state.log_time
         if not self._has_trace and time is None:
             return {}
         section = {"pace": "ready" if self._pace.is_ready else "fixed"}
-        if time is not None and time.is_mixed:
-            section["unreliable"] = MIXED_CLOCKS
-        elif doubt := find_time_doubt(self.loop.experiment) or self._describe_overruns():
+        if doubt := self._find_doubt():
             section["unreliable"] = doubt
         return {VIRTUAL_S: section}
 
+    def _find_doubt(self) -> str | None:
+        time = self.loop.state.log_time
+        if time is not None and time.is_mixed:
+            return MIXED_CLOCKS
+        return find_time_doubt(self.loop.experiment) or self._describe_overruns()
+
     def _describe_overruns(self) -> str | None:
         time = self.loop.state.log_time or LogTime()
-        return OVERRUNS if time.overrun_s > (MAX_OVERRUN + 1e-9) * (time.elapsed_s - time.overrun_s) else None
+        planned_s = time.elapsed_s - time.overrun_s
+        if time.overrun_s > (MAX_OVERRUN + 1e-9) * planned_s:
+            return OVERRUNS
+        return None
 
     def _warn(self, doubt: str | None) -> None:
         if doubt is None or self._has_warned:

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple, Protocol
 
 import numpy as np
 
+from fedsim.core import ScenarioError
 from fedsim.core.contracts import Cohort, Ids
 from fedsim.participation.simulator import ScheduleHash
 
@@ -79,6 +80,15 @@ class ServerStep:
             steps=list_steps_of_jobs(self.buffer),
         )
 
+    def find_end_of_wait(self, previous_step_s: float) -> float | None:
+        """Return when training for this step resumed after a wait for available clients, or None if none waited."""
+        # Any other job takes the slot that another has just freed.
+        freed_s = {previous_step_s, *(job.end_s for job in (*self.arrived, *self.dropped))}
+        waited_s = [job.start_s for job in self.dispatched if job.start_s not in freed_s]
+        if not waited_s or not self.arrived:
+            return None
+        return min(max(waited_s), max(job.start_s for job in self.arrived))
+
 
 class UpdateArrivalSchedule(Protocol):
     """Which client updates arrive at an asynchronous server in each of its aggregation steps, and when.
@@ -141,6 +151,7 @@ class AsyncServerStepCursor:
     def _restart_schedule(self) -> None:
         self._steps = self._schedule.steps()
         self._step = ServerStep(0, 0.0, (), ())
+        self._following: ServerStep | ScenarioError | None = None
         self.in_flight: dict[int, TrainingJob] = {}
         self.previous_step_time_s = 0.0
 
@@ -149,7 +160,10 @@ class AsyncServerStepCursor:
         if number < self._step.number:
             self._restart_schedule()
         while self._step.number < number:
-            following = next(self._steps)
+            following = self._read_following()
+            if isinstance(following, ScenarioError):
+                raise following
+            self._following = None
             self.previous_step_time_s = self._step.time_s
             self._step = following
             self.in_flight.update((job.number, job) for job in self._step.dispatched if not job.loss)
@@ -161,6 +175,20 @@ class AsyncServerStepCursor:
                 while self.in_flight and (job := next(iter(self.in_flight.values()))).version < oldest:
                     del self.in_flight[job.number]
         return self._step
+
+    def peek(self) -> ServerStep | None:
+        """Return the next step without moving, or None if the schedule has none."""
+        following = self._read_following()
+        return None if isinstance(following, ScenarioError) else following
+
+    def _read_following(self) -> ServerStep | ScenarioError:
+        if self._following is None:
+            try:
+                self._following = next(self._steps)
+            except ScenarioError as error:
+                # The run may end before it needs this step.
+                self._following = error
+        return self._following
 
     @property
     def model_versions_in_training(self) -> set[int]:

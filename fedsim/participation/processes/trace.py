@@ -24,14 +24,14 @@ from fedsim.participation.traces.options import LogColumns, LogFormat, State, Ti
 from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
 from fedsim.participation.traces.replay import Timetable
 from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
-from fedsim.tabular.folders import list_table_files
+from fedsim.tabular.folders import list_parquet_parts, list_table_files
 from fedsim.tabular.numbers import DecimalMark
 from fedsim.tabular.skipped_rows import warn_about_reading
 
 if TYPE_CHECKING:
     from fedsim.participation.traces.log import DeviceLog
 
-_TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "time_format", "between")
+_TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "duration_unit", "time_format", "between")
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
 """A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
 _DIALECT_KEYS = ("delimiter", "encoding", "sheet", "quoting")
@@ -55,8 +55,9 @@ class Trace(Participation):
 
     kind: Literal["trace"] = "trace"
     file: InputPath | None = None
-    """The log: a table (CSV, Excel, JSON or Parquet), a folder with a table for each device, or FedScale's trace
-    file. The path is relative to the scenario file. See [the guide](how-to/fleet-logs.md)."""
+    """The log: a table (CSV, Excel, JSON or Parquet), a folder with a table for each device, a partitioned
+    Parquet folder, or FedScale's trace file. The path is relative to the scenario file. See
+    [the guide](how-to/fleet-logs.md)."""
     round_s: Annotated[float, Gt(0)]
     """The number of seconds in the trace from the start of one round to the start of the next."""
     offset_s: Annotated[float, Ge(0)] | Literal["random"] = 0.0
@@ -81,11 +82,13 @@ class Trace(Participation):
     timeout_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """The seconds for which a device is online after a heartbeat."""
     time_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
-    """The unit of times and durations that are numbers. By default, they are seconds."""
+    """The unit of times that are numbers, and of durations that have no other unit. By default, they are seconds."""
+    duration_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
+    """The unit of durations that are numbers. It goes before a unit in the column's name, and before `time_unit`."""
     time_format: str | None = field(default=None, metadata=ADDED_LATER)
     """The format of dates, such as `"%d/%m/%Y %H:%M"`. It is needed only if they can be read in two ways."""
     between: Annotated[tuple[float | str, ...], Len(2, 2)] | None = field(default=None, metadata=ADDED_LATER)
-    """The period [FROM, TO] of the log to keep, in the file's unit or as ISO dates."""
+    """The period [FROM, TO] of the log to keep, written as in the file, or like 2024, 2024-03 or 2024-03-04."""
     assign: Literal["names", "random"] | None = field(default=None, metadata=ADDED_LATER)
     """By default, a client follows the device of its name. With `random`, it follows one that is chosen at random."""
     dropouts: bool = field(default=False, metadata=ADDED_LATER)
@@ -118,7 +121,8 @@ class Trace(Participation):
         if self.dataset is not None:
             return {"dataset": {"log": path}}
         if self.file is not None and path.is_dir():
-            return {"file": {file.name: file for file in list_table_files(path)}}
+            files = list_table_files(path) or list_parquet_parts(path)
+            return {"file": {file.relative_to(path).as_posix(): file for file in files}}
         return {}
 
     def build_unmodified_process(self, world: EnvironmentInfo) -> AvailabilityTraceProcess:
@@ -250,6 +254,7 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         starts_online=trace.initially == "online",
         timeout_s=trace.timeout_s,
         time_unit=trace.time_unit,
+        duration_unit=read_option(trace, "duration_unit"),
         time_format=trace.time_format,
         decimal=trace.decimal,
         delimiter=trace.delimiter,
@@ -280,7 +285,12 @@ def _choose_stretch(trace: Trace, log: DeviceLog) -> tuple[float, float]:
             doubt = f"the trace's clock starts at {begin_s:.15g} s, but its first session at {log.first_s:.15g} s"
             warn_about_reading(log.path, f"{doubt}; to start with that session, set `time_unit: s` and no offset_s")
     elif trace.between is not None:
-        begin_s, end_s = map(log.clock.read_bound, trace.between)
+        from fedsim.tabular.written_times import describe_missing_offset
+
+        begin_s, end_s = (log.clock.read_bound(bound, log.last_s) for bound in trace.between)
+        for bound in trace.between:
+            if doubt := describe_missing_offset(bound, log.clock.example):
+                warn_about_reading(log.path, f"in `between`, {doubt}")
         span = f"the log spans {log.clock.describe(log.first_s)} to {log.clock.describe(log.last_s)}"
         span += " (UTC, if its times have offsets)" if log.clock.has_dates else ""
         inside_s = min(end_s, log.last_s) - max(begin_s, log.first_s)

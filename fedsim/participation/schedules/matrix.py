@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
-from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames, parse_whole_number
+from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, ClientNames, parse_whole_number
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
@@ -58,13 +58,14 @@ def read_matrix(path: Path, world: EnvironmentInfo | None = None, ids: ClientIds
     ScenarioError : a cell is not 0, 1, true or false, or the rows do not match the clients.
     """
     records = _move_labels_first(_read_records(path))
-    rows = _separate_names(records, _expect_rows(records, world) if isinstance(world, NamedGroupEnvironment) else world)
+    expected = _expect_rows(records, world) if isinstance(world, NamedGroupEnvironment) else world
+    rows = _separate_names(records, expected and _expect_untrained_users(records, expected))
     if rows.header and _looks_like_row(rows.header[1]):
         warn_about_reading(path, f"line {rows.header[0]} is read as the names of the rounds, not as a client")
     matrix = _parse_cells(path, rows)
     if isinstance(world, NamedGroupEnvironment):
         return matrix[_find_member_rows(path, rows, world, ids)]
-    return matrix if world is None else matrix[np.argsort(_find_clients(path, rows, world, ids))]
+    return matrix if world is None else matrix[_find_client_rows(path, rows, world, ids)]
 
 
 def _parse_bit(cell: str) -> bool | None:
@@ -161,6 +162,20 @@ def _expect_rows(records: list[Record], group: NamedGroupEnvironment) -> Environ
     return group.outer
 
 
+def _expect_untrained_users(records: list[Record], world: EnvironmentInfo) -> EnvironmentInfo:
+    """Return the environment with one more client for each row that a user without a training row seems to have."""
+    names = world.client_names
+    if names.users is None:
+        return world
+    column = [cells[0] for _, cells in records]
+    has_labels = len(set(column[1:])) == len(column) - 1 and _count_bits(column) < len(column)
+    if has_labels and (untrained := names.find(column, world.num_clients, "names").positions.count(UNTRAINED)):
+        return replace(world, num_clients=world.num_clients + untrained)
+    if len(records) >= len(names.users.clients) > world.num_clients:
+        return replace(world, num_clients=len(names.users.clients))
+    return world
+
+
 def _separate_names(records: list[Record], world: EnvironmentInfo | None) -> _Rows:
     """Split off the header and the column of labels, if there are any."""
     first = records[0][1]
@@ -227,8 +242,9 @@ def _find_member_rows(path: Path, rows: _Rows, group: NamedGroupEnvironment, ids
     names = group.outer.client_names
     count = group.outer.num_clients
     _reject_transposed(path, rows, names)
-    if len(rows.records) == count:
-        return np.argsort(_find_clients(path, rows, group.outer, ids))[group.members]
+    has_untrained = rows.labels is not None and UNTRAINED in names.find(rows.labels, count, ids).positions
+    if len(rows.records) in (count, len(names.undo_validation(count)[1])) and not has_untrained:
+        return _find_client_rows(path, rows, group.outer, ids)[group.members]
     if rows.labels is None:
         if len(rows.records) != group.num_clients:
             text = f"has {len(rows.records)} rows, but the group has {group.num_clients} of {count} clients"
@@ -250,6 +266,24 @@ def _reject_transposed(path: Path, rows: _Rows, names: ClientNames) -> None:
         raise ReadError(path, "has a column for each client; transpose it, so that each has a row")
 
 
+def _find_client_rows(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientIds | None) -> Ids:
+    """Return the row of each client. Users without a training row may have a row too."""
+    names = world.client_names
+    count = world.num_clients
+    whole, positions = names.undo_validation(count)
+    if rows.labels is not None and names.users is not None:
+        match = names.find(rows.labels, count, ids, needs_all=True)
+        if UNTRAINED in match.positions and UNKNOWN not in match.positions:
+            row_of = {client: row for row, client in enumerate(_check_labels(path, rows, match, ""))}
+            if missing := [client for client in range(count) if client not in row_of]:
+                raise ReadError(path, f"has no row for the client {(names.names or range(count))[missing[0]]}; add one")
+            return np.array([row_of[client] for client in range(count)])
+    if len(rows.records) == len(positions):
+        world = replace(world, num_clients=len(positions), client_names=whole)
+        return np.argsort(_find_clients(path, rows, world, ids))[np.array(positions) != UNTRAINED]
+    return np.argsort(_find_clients(path, rows, replace(world, client_names=replace(names, users=None)), ids))
+
+
 def _find_clients(path: Path, rows: _Rows, world: EnvironmentInfo, ids: ClientIds | None) -> list[int]:
     names = world.client_names
     count = world.num_clients
@@ -267,7 +301,7 @@ def _check_labels(path: Path, rows: _Rows, match: ClientMatch, advice: str) -> l
     for (line, _), label, position in zip(rows.records, rows.labels or (), match.positions, strict=False):
         if position == UNKNOWN:
             problems.append(Problem(str(path), line, 1, "", f"{label!r} does not exist ({match.allowed}); {advice}"))
-        elif position in seen:
+        elif position in seen and position != UNTRAINED:
             problems.append(Problem(str(path), line, 1, "", f"{label!r} is listed twice"))
         seen.add(position)
     raise_if_file_has_problems(path, problems)

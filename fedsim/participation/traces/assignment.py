@@ -28,10 +28,14 @@ def match_devices(
     scope, _ = get_file_scope(world)
     match = _match_names(log, scope.client_names, scope.num_clients, ids)
     owners = np.array(match.positions, np.int64)
-    unknown = np.flatnonzero(owners == UNKNOWN)
+    unknown = np.flatnonzero(owners < 0)
     if len(unknown):
-        first = unknown[log.lines[unknown].argmin()]
-        example = f"{log.names[first][:40]} does not exist ({match.allowed.partition('; if the data')[0]})"
+        strangers = np.flatnonzero(owners == UNKNOWN)
+        shown = strangers if len(strangers) else unknown
+        first = shown[log.lines[shown].argmin()]
+        example = f"{log.names[first][:40]} has no training row"
+        if len(strangers):
+            example = f"{log.names[first][:40]} does not exist ({match.allowed.partition('; if the data')[0]})"
         if len(unknown) == len(owners):
             text = f"{example}, and no other device is a client; {_REMEDY}"
             raise ScenarioError([Problem(str(log.path), int(log.lines[first]), 1, "client", text)])
@@ -40,6 +44,7 @@ def match_devices(
         # If every client is in the log, a random device would only separate its availability from its data.
         has_all_clients = np.isin(np.arange(scope.num_clients), owners).all()
         advice = "every client has its own device" if has_all_clients else _REMEDY
+        owners[unknown] = UNKNOWN
         warn_about_reading(log.path, f"{counted}; {where}the client {example}; {advice}")
     warn_about_reading(log.path, match.warning)
     if isinstance(world, NamedGroupEnvironment):

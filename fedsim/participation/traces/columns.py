@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -11,6 +11,7 @@ from pathlib import Path
 from fedsim.core import ScenarioError
 from fedsim.participation.traces.options import LogFormat, list_given_columns
 from fedsim.tabular.cells import SPACES_HINT, TableCells, find_matching_columns, read_cells
+from fedsim.tabular.durations import find_unit
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, is_comment_row
@@ -32,8 +33,13 @@ _SHAPES = (
 )
 
 
-def read_columns(path: Path, format: LogFormat, *, needs_client: bool) -> tuple[TableCells, Roles]:
-    """Return a file's cells, and the columns of each role. Raise ReadError if one is missing or ambiguous."""
+def read_columns(
+    path: Path, format: LogFormat, *, needs_client: bool, partition: Mapping[str, str]
+) -> tuple[TableCells, Roles]:
+    """Return a file's cells, and the columns of each role. Raise ReadError if one is missing or ambiguous.
+
+    `partition` has the columns that a Parquet file's path gives.
+    """
     given = list_given_columns(format.columns)
     dialect = TableFormatOptions(format.encoding, format.delimiter, format.sheet, quoting=format.quoting)
     if positions := {role: tuple(map(int, own)) for role, own in given.items() if own and isinstance(own[0], int)}:
@@ -43,7 +49,7 @@ def read_columns(path: Path, format: LogFormat, *, needs_client: bool) -> tuple[
             positions["start"] = positions.pop("time")
         return _read_without_header(path, dialect, positions), positions
     if is_parquet(path):
-        cells = read_parquet_cells(path)
+        cells = read_parquet_cells(path, partition)
     else:
         rows = [row for _, row in _read_first_rows(path, dialect) if len(row) > 1]
         is_plain = format.may_be_plain and any(map(is_plain_header, rows))
@@ -76,7 +82,10 @@ def is_plain_header(names: Sequence[str]) -> bool:
 def find_usual_columns(names: Sequence[str], role: str) -> list[int]:
     """Return the columns whose names suggest a role. The role's own name goes before the others."""
     own = find_matching_columns(names, PLAIN_TABLE.get(role, role)) or find_matching_columns(names, role)
-    return own or [index for name in USUAL_NAMES[role] for index in find_matching_columns(names, name)]
+    usual = own or [index for name in USUAL_NAMES[role] for index in find_matching_columns(names, name)]
+    if usual or role != "duration":
+        return usual
+    return [index for index, name in enumerate(names) if name.lower().startswith(role) and find_unit(name).unit]
 
 
 def _match(names: Sequence[str], format: LogFormat, needs_client: bool) -> dict[str, list[list[int]]]:

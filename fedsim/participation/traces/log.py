@@ -15,6 +15,7 @@ from fedsim.core.config.input_files import InputFile, hash_input_file
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.doubts import describe_silence
+from fedsim.participation.traces.durations import DurationUnit
 from fedsim.participation.traces.options import DAY_S, LogFormat
 from fedsim.participation.traces.rows import LogClock, LogRows, read_rows
 from fedsim.participation.traces.sessions import Sessions, pair_changes
@@ -36,6 +37,7 @@ class DeviceLog:
     observed_s : the last time in the file. Nobody knows when a session ended that reaches it.
     last_line : the line of that time.
     periods_s : for FedScale's file, the seconds after which each device repeats.
+    duration_units : how the column of durations was read, if there is one.
     """
 
     path: Path
@@ -48,11 +50,12 @@ class DeviceLog:
     observed_s: float
     last_line: int = 0
     periods_s: Vector | None = None
+    duration_units: tuple[DurationUnit, ...] = ()
 
 
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
     """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
-    content = "".join(file.name + hash_file(file) for file in list_log_files(path))
+    content = "".join(str(file) + hash_file(file) for file in list_log_files(path))
     log, doubts = _read_log(path.absolute(), format, content, get_behaviors())
     for doubt in doubts:
         warn_about_reading(log.path, doubt)
@@ -109,7 +112,16 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
     np.minimum.at(lines, rows.devices, row_lines)
     first_s = float(rows.start.min())
     log = DeviceLog(
-        path, rows.names, lines, sessions, rows.clock, first_s, last_s, observed_s, int(row_lines[last_row])
+        path,
+        rows.names,
+        lines,
+        sessions,
+        rows.clock,
+        first_s,
+        last_s,
+        observed_s,
+        last_line=int(row_lines[last_row]),
+        duration_units=rows.duration_units,
     )
     return log, rows.doubts
 

@@ -13,10 +13,9 @@ from fedsim.tabular.numbers import DecimalMark
 Column = str | Annotated[int, Ge(0)]
 TimeColumns = Column | Annotated[tuple[Column, ...], MinLen(1)]
 State = str | bool | int
-TimeUnit = Literal["ms", "s", "min", "h", "d"]
+TimeUnit = Literal["ns", "us", "ms", "s", "min", "h", "d"]
 DAY_S = 86_400.0
 WEEK_S = 7 * DAY_S
-UNIT_S = {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0, "d": DAY_S}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +33,7 @@ class LogColumns:
     state: Column | None = None
     """The column that says whether the device is online. With `""`, a column of a usual name is ignored."""
     duration: Column | None = field(default=None, metadata=ADDED_LATER)
-    """The length of a session, in place of `end`: a number, or a time such as `1:30:00`."""
+    """The length of a session, in place of `end`: a number, or a text such as `1:30:00` or `PT90M`."""
 
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so a later key that is not set must not change it.
@@ -62,6 +61,7 @@ class LogFormat:
     starts_online: bool
     timeout_s: float | None
     time_unit: TimeUnit | None
+    duration_unit: TimeUnit | None
     time_format: str | None
     decimal: DecimalMark | None
     delimiter: str | None

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
 from math import ceil, inf, lcm
+from pathlib import Path
 
 import numpy as np
 
@@ -29,7 +30,7 @@ class LogTime:
     ----------
     overrun_s : under `pace: fixed`, the seconds by which the rounds exceeded `round_s`.
     slots, free_slot : under `pace: ready`, each round's slot, and the first in which the next round may start.
-    is_mixed : whether a branch has added or removed the trace.
+    is_mixed : whether a branch has added or removed the trace, or has jumped to another time on it.
     """
 
     elapsed_s: float = 0.0
@@ -43,6 +44,21 @@ def find_round_length(process: ParticipationProcess) -> float | None:
     """Return the `round_s` of a process's traces, or None if it has none or they disagree."""
     lengths = {one.trace.round_s for one in find_traces(process)}
     return lengths.pop() if len(lengths) == 1 else None
+
+
+def jumps_in_log(before: ParticipationProcess, after: ParticipationProcess) -> bool:
+    """Return whether the rounds of two processes have other lengths, or start at other times of one log."""
+    if find_round_length(before) != find_round_length(after):
+        return True
+    earlier = _collect_starts(before)
+    return any(earlier.get(path, starts) != starts for path, starts in _collect_starts(after).items())
+
+
+def _collect_starts(process: ParticipationProcess) -> dict[Path, set[float]]:
+    starts: dict[Path, set[float]] = {}
+    for one in find_traces(process):
+        starts.setdefault(one.trace.log.path, set()).add(one.trace.offset_s)
+    return starts
 
 
 class Pace:
@@ -78,6 +94,11 @@ class Pace:
         self._slots[round - 1] = slot
         self._publish(round)
         return True
+
+    def get_start_s(self, round: int) -> float:
+        """Return when a scheduled round starts under `pace: ready`."""
+        assert self.round_s is not None
+        return int(self._slots[round - 1]) * self.round_s
 
     def add_round(self, round: int, time: LogTime, duration_s: float | None) -> LogTime:
         """Return the time after a round. Its duration is None without `devices`."""

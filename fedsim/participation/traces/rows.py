@@ -5,7 +5,7 @@ from __future__ import annotations
 import string
 import unicodedata
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -14,13 +14,20 @@ import numpy as np
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.client_names import parse_whole_number
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 from fedsim.participation.traces.columns import find_usual_columns, is_plain_header
 from fedsim.participation.traces.doubts import describe_similar_names, describe_unused_dates
-from fedsim.participation.traces.durations import parse_durations
-from fedsim.participation.traces.options import UNIT_S, LogFormat
+from fedsim.participation.traces.durations import (
+    DurationUnit,
+    explain_wrong_duration,
+    list_duration_doubts,
+    read_durations,
+)
+from fedsim.participation.traces.options import LogFormat
 from fedsim.participation.traces.table import LogTable, RowOrigins
+from fedsim.tabular.durations import UNIT_NAMES, UNIT_S, find_unit
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.folders import name_client
 from fedsim.tabular.header import strip_and_normalize_unicode
@@ -40,20 +47,40 @@ _MAX_UNIX_S = 1e11
 
 @dataclass(frozen=True)
 class LogClock:
-    """Relates a file's times to the seconds since `origin`, which is in the file's unit."""
+    """Relates a file's times to the seconds since `origin`, which is in the file's unit.
+
+    `format` is that of `Times`, and `example` is one of the times as it is written.
+    """
 
     origin: float = 0.0
     unit_s: float = 1.0
     has_dates: bool = False
     is_plain: bool = False
     has_plain_header: bool = False
+    format: str = "number"
+    example: str = ""
 
     def to_seconds(self, times: Vector) -> Vector:
         # In binary, 1.1 hours are not 3,960 seconds.
         return times if self.is_plain else ((times - self.origin) * self.unit_s).round(6)
 
-    def read_bound(self, bound: float | str) -> float:
-        """Convert a value of `between`. A date suits a log of Unix times too."""
+    def read_bound(self, bound: float | str, last_s: float) -> float:
+        """Convert a value of `between`, in a log that ends at `last_s`."""
+        from fedsim.tabular.times import TimeError
+        from fedsim.tabular.written_times import TimeScale, read_written_time
+
+        if not get_behaviors().reads_times_like_column:
+            return self._read_bound_as_in_0_10(bound)
+        last = self.origin + last_s / self.unit_s
+        scale = TimeScale(self.format, self.origin, last, self.unit_s)
+        try:
+            time = read_written_time(bound, scale)
+        except TimeError as error:
+            span = f"the log spans {self.describe(0)} to {self.describe(last_s)}"
+            raise ScenarioError(f"participation.between: {error}; {span}") from None
+        return float(self.to_seconds(np.array([time]))[0])
+
+    def _read_bound_as_in_0_10(self, bound: float | str) -> float:
         if isinstance(bound, str) or self.has_dates:
             try:
                 moment = datetime.fromisoformat(str(bound).removesuffix(".0"))
@@ -81,6 +108,7 @@ class LogRows:
     origins: RowOrigins
     clock: LogClock
     doubts: list[str]
+    duration_units: tuple[DurationUnit, ...]
 
 
 def read_rows(path: Path, format: LogFormat) -> LogRows:
@@ -114,24 +142,21 @@ class _Reader:
         else:
             role = "time" if "time" in self.roles else "start"
             self._reject(np.isnan(start), role, lambda cell: f"{cell!r} is no time; fill it in, or remove the row")
+        units: tuple[DurationUnit, ...] = ()
         if "duration" in self.roles:
-            end = (start + self._read_durations()).round(6)
+            durations = read_durations(self.table, self.format)
+            self._reject(durations.is_wrong, "duration", explain_wrong_duration)
+            self.doubts += list_duration_doubts(durations, devices, start, has_dates=clock.has_dates)
+            end = (start + durations.seconds).round(6)
+            units = durations.units
         raise_if_file_has_problems(self.table.path, self.problems)
-        return LogRows(names, devices, start, end, is_online, self.origins, clock, self.doubts)
+        return LogRows(names, devices, start, end, is_online, self.origins, clock, self.doubts, units)
 
     def _fill_starts(self, start: Vector) -> None:
         if len(rows := np.flatnonzero(np.isnan(start))):
             start[rows] = 0.0
             count = f"{len(rows):,} (first in {self.origins.describe(rows[0])})"
             self.doubts.append(f"sessions without a start, which began before the log: {count}")
-
-    def _read_durations(self) -> Vector:
-        column = self.table.parse("duration")
-        seconds = parse_durations(column, self.format.time_unit)
-        is_wrong = (column.is_text & np.isnan(seconds)) | (seconds < 0) | np.isinf(seconds)
-        remedy = "write a number of at least 0, or hours:minutes:seconds"
-        self._reject(is_wrong, "duration", lambda cell: f"{cell!r} is no duration; {remedy}")
-        return seconds
 
     def _check_shape(self) -> None:
         cells = self.table.first
@@ -142,6 +167,9 @@ class _Reader:
             "has sessions, but `timeout_s` is for heartbeats; remove that key": "start" in roles and format.timeout_s,
             "has no column of states, which `online` needs; name it in `columns.state`": (
                 format.online and "state" not in roles
+            ),
+            "has no column of durations in use, which `duration_unit` needs; name it in `columns.duration`": (
+                format.duration_unit and "duration" not in roles
             ),
             "has neither ends nor states; set `timeout_s` if its rows are heartbeats, or else `columns`": (
                 not roles.keys() & {"start", "state"} and not format.timeout_s
@@ -174,7 +202,7 @@ class _Reader:
         return written, codes
 
     def _read_devices(self) -> tuple[tuple[str, ...], Ids]:
-        if self.table.is_folder:
+        if self.table.has_file_per_device:
             written, codes = self._read_devices_of_folder()
         else:
             written, codes = self.table.get_cells("client").factorize()
@@ -253,10 +281,20 @@ class _Reader:
         self.doubts.extend(filter(None, (times.warning, describe_unused_dates(table, roles[0], times))))
         columns = np.split(times.values, len(roles))
         clock = self._choose_clock(first, has_dates=times.are_dates)
+        column, row = divmod(int(np.isnan(times.values).argmin()), len(devices))
+        clock = replace(clock, format=times.format, example=texts[column][row].as_py())
+        if not times.are_dates:
+            self._question_unit_of_times(table.get_name(roles[0]))
         if not (has_unit or times.are_dates) and _are_serial_dates(columns[0]):
             text = f"times such as {clock.origin:.10g} may be a spreadsheet's dates; set `time_unit: d`, or `s`"
             raise ScenarioError([origins.build_problem(0, "", text)])
         return [clock.to_seconds(column) for column in columns], clock
+
+    def _question_unit_of_times(self, name: str) -> None:
+        named = find_unit(name)
+        if self.format.time_unit is None and named.unit not in (None, "s", "w") and named.doubted_word is None:
+            doubt = f"the times in the column {name!r} are read as seconds, but its name says {UNIT_NAMES[named.unit]}"
+            self.doubts.append(f"{doubt}; set `time_unit: {named.unit}`, or `s` to confirm")
 
     def _join_parts(self, role: str) -> tuple[Any, str | None]:
         """Return a role's times as an array of pyarrow, and their format if it is known."""
@@ -290,7 +328,9 @@ class _Reader:
         if has_dates:
             return LogClock(first, has_dates=True)
         if unit is None and first > _MAX_UNIX_S:
-            self.doubts.append(f"times such as {first:.0f} are read as seconds; set `time_unit: ms`, or `s` to confirm")
+            likely = next((one for one in ("ms", "us") if first * UNIT_S[one] < _MAX_UNIX_S), "ns")
+            remedy = f"set `time_unit: {likely}`, or `s` to confirm"
+            self.doubts.append(f"times such as {first:.0f} are read as seconds; {remedy}")
         if self.is_plain:
             return LogClock(is_plain=True)
         return LogClock(first, UNIT_S[unit or "s"], has_plain_header=is_plain_header(self.table.first.names))

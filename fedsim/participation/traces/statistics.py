@@ -8,11 +8,17 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.participation.traces.options import UNIT_S
 from fedsim.participation.traces.replay import AvailabilityTraceProcess
 from fedsim.participation.traces.sessions import Sessions
+from fedsim.tabular.durations import UNIT_NAMES, format_duration
 
 _NUM_BINS = 400
+_UNIT_SOURCES = {
+    "duration_unit": "from duration_unit",
+    "name": "from its name",
+    "time_unit": "from time_unit",
+    "assumed": "assumed; duration_unit sets another unit",
+}
 
 
 @dataclass(frozen=True, eq=False)
@@ -65,6 +71,10 @@ def summarize_log(trace: AvailabilityTraceProcess, rounds: int) -> LogSummary:
         "absence_s": _describe_spread(absences_s),
         "leaving_within_a_round": float(leaving_s / sessions_s.sum()) if len(sessions_s) else 0.0,
     }
+    if log.duration_units:
+        numbers["durations"] = [
+            {"column": one.column, "unit": one.unit, "source": one.source} for one in log.duration_units
+        ]
     used_s = [(first - log.first_s, last - log.first_s) for first, last in used_s]
     return LogSummary(numbers, edges_s - log.first_s, online, used_s, sessions_s, absences_s)
 
@@ -81,6 +91,7 @@ def tabulate_log(numbers: dict[str, Any]) -> list[tuple[str, str]]:
             f"{numbers['devices_online']:,.1f} of {numbers['devices']:,} on average in that span{copies}",
         ),
         ("part used", f"{used} ({format_duration(numbers['used_s'])}{repeats})"),
+        *(("durations", _describe_unit(**one)) for one in numbers.get("durations", ())),
         ("period kept", f"{' to '.join(numbers['kept'])}, in which:"),
     ]
     for title, key in ("clients' time online", "availability"), ("sessions", "session_s"), ("absences", "absence_s"):
@@ -90,19 +101,10 @@ def tabulate_log(numbers: dict[str, Any]) -> list[tuple[str, str]]:
     return [*rows, ("leave within a round", f"{_format_share(numbers['leaving_within_a_round'])} of those online")]
 
 
-def choose_unit(seconds: float) -> str:
-    """Return the largest unit of which a duration has at least two."""
-    return next((unit for unit in ("d", "h", "min") if seconds >= 2 * UNIT_S[unit]), "s")
-
-
-def format_duration(seconds: float) -> str:
-    """Write a duration with three digits.
-
-    >>> format_duration(90), format_duration(9000)
-    ('90 s', '2.5 h')
-    """
-    unit = choose_unit(seconds)
-    return f"{float(f'{seconds / UNIT_S[unit]:.3g}'):,g} {unit}"
+def _describe_unit(column: str, unit: str, source: str) -> str:
+    if source == "cells":
+        return f"column {column!r}, in which each cell states its unit"
+    return f"column {column!r} in {UNIT_NAMES[unit]} ({_UNIT_SOURCES[source]})"
 
 
 def _format_share(share: float) -> str:

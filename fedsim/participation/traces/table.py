@@ -15,7 +15,13 @@ from fedsim.participation.traces.columns import Roles, read_columns
 from fedsim.participation.traces.options import LogFormat
 from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.folders import describe_other_entries, list_table_files
+from fedsim.tabular.folders import (
+    describe_other_entries,
+    describe_unread_parts,
+    list_parquet_parts,
+    list_table_files,
+    read_partition,
+)
 from fedsim.tabular.numbers import NumberParser
 from fedsim.tabular.parquet import is_parquet
 from fedsim.tabular.table_column import TableColumn, has_final_semicolons, strip_final_semicolons
@@ -44,7 +50,7 @@ class RowOrigins:
         """Return a row's line for a message, with its file if the log is a folder."""
         file = self._find_file(row)
         line = f"{'row' if is_parquet(file) else 'line'} {self.lines[row]}"
-        return line if file == self.path else f"{line} of {file.name}"
+        return line if file == self.path else f"{line} of {file.relative_to(self.path).as_posix()}"
 
     def build_problem(self, row: int, key: str, message: str) -> Problem:
         return Problem(str(self._find_file(row)), int(self.lines[row]), 1, key, message)
@@ -59,7 +65,9 @@ class LogTable:
     def __init__(self, path: Path, format: LogFormat) -> None:
         self.path = path
         self.is_folder = path.is_dir()
-        self.files = [_open_file(file, format, in_folder=self.is_folder) for file in list_log_files(path)]
+        paths = list_log_files(path)
+        self.has_file_per_device = self.is_folder and paths[0].parent == path
+        self.files = [self._open_file(file, format) for file in paths]
         self.first = self.files[0].cells
         self.roles = self.files[0].roles
         for file in self.files:
@@ -68,6 +76,15 @@ class LogTable:
                     f"has columns for {', '.join(file.roles)}, but {self.first.path.name} for {', '.join(self.roles)}"
                 )
                 raise ReadError(file.cells.path, f"{text}; give all files the same", file.cells.header_line)
+
+    def _open_file(self, path: Path, format: LogFormat) -> LogFile:
+        partition = read_partition(self.path, path) if self.is_folder else {}
+        cells, roles = read_columns(path, format, needs_client=not self.has_file_per_device, partition=partition)
+        # Names, and the states that `online` lists, count as they are written.
+        verbatim = (*roles.get("client", ()), *(roles.get("state", ()) if format.online else ()))
+        if len(cells.names) - 1 not in verbatim and has_final_semicolons(cells):
+            strip_final_semicolons(cells, cells.names)
+        return LogFile(cells, roles, NumberParser(cells, format.decimal, roles.get("client", ())))
 
     @cached_property
     def origins(self) -> RowOrigins:
@@ -86,7 +103,8 @@ class LogTable:
             return
         for doubt, (first, *others) in names.items():
             yield f"{first} and {len(others):,} more: {doubt}" if others else f"{first}: {doubt}"
-        if unread := describe_other_entries(self.path):
+        describe = describe_other_entries if self.has_file_per_device else describe_unread_parts
+        if unread := describe(self.path):
             yield unread
 
     def get_name(self, role: str, part: int = -1) -> str:
@@ -112,16 +130,8 @@ class LogTable:
 
 def list_log_files(path: Path) -> list[Path]:
     """Return a log's file, or the tables in its folder. Raise ReadError if there are none."""
-    files = list_table_files(path) if path.is_dir() else [path]
+    files = (list_table_files(path) or list_parquet_parts(path)) if path.is_dir() else [path]
     if not files:
-        raise ReadError(path, "is a folder without tables; it needs a CSV, Excel, JSON or Parquet file for each device")
+        needed = "a CSV, Excel, JSON or Parquet file for each device, or Parquet files in subfolders such as day=4"
+        raise ReadError(path, f"is a folder without tables; it needs {needed}")
     return files
-
-
-def _open_file(path: Path, format: LogFormat, *, in_folder: bool) -> LogFile:
-    cells, roles = read_columns(path, format, needs_client=not in_folder)
-    # Names, and the states that `online` lists, count as they are written.
-    verbatim = (*roles.get("client", ()), *(roles.get("state", ()) if format.online else ()))
-    if len(cells.names) - 1 not in verbatim and has_final_semicolons(cells):
-        strip_final_semicolons(cells, cells.names)
-    return LogFile(cells, roles, NumberParser(cells, format.decimal, roles.get("client", ())))
