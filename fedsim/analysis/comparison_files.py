@@ -29,7 +29,7 @@ from fedsim.analysis.views.table import split_columns
 from fedsim.analysis.views.tuning import build_trials_table, chart_trials
 from fedsim.metrics.event_json import to_json_types
 from fedsim.run_folder.discovery import is_study
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_outputs
 
 CSV_FILE = "comparison.csv"
 JSON_FILE = "comparison.json"
@@ -50,12 +50,6 @@ REPORT_LIBRARIES = (
 """The libraries needed to write the files. Importing them takes as long as writing, so callers may preload them."""
 
 
-def write_files(folder: Path, contents: Mapping[str, str | bytes]) -> None:
-    """Write files by name. Each is either whole or unchanged."""
-    for name, content in contents.items():
-        atomic_write(folder / name, content.encode() if isinstance(content, str) else content)
-
-
 def write_comparison_files(comparison: Comparison) -> None:
     """Write the tables, figures and HTML report of a strategy comparison into its output folder."""
     paper = build_paper_table(comparison)
@@ -68,7 +62,7 @@ def write_comparison_files(comparison: Comparison) -> None:
     }
     if comparison.tuning is not None:
         tables[TUNING_FILE] = render_csv(comparison.tuning.frame)
-    write_files(comparison.folder, tables)
+    write_outputs(comparison.folder, tables)
     title = comparison.name
     panels = name_methods(comparison.panels, comparison._results.methods)
     sections = [*map(HtmlReportSection.from_table, [build_answer(comparison), *build_details(comparison)])]
@@ -79,10 +73,9 @@ def write_comparison_files(comparison: Comparison) -> None:
     sections += write_tuning_report(comparison.folder, {"": comparison})
     shown = select_main_panels(panels)
     picture = render_panels_png(title, drop_notes(shown))
-    write_files(comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: picture})
+    write_outputs(comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: picture})
     if shown:
-        atomic_write(comparison.folder / PDF_FILE, figures.render_vector_figure(title, shown, "pdf"))
-        figures.write_caption(comparison.folder / PDF_FILE, shown)
+        figures.write_figure(comparison.folder / PDF_FILE, figures.render_vector_figure(title, shown, "pdf"), shown)
 
 
 def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> list[HtmlReportSection]:
@@ -97,10 +90,10 @@ def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> 
                 table = build_trials_table(tuning, comparison._results).as_html()
                 trials.append(HtmlReportSection(f"All trials {setting}".strip(), table, folded=True))
     if not searches:
-        (folder / PICTURE_FILE).unlink(missing_ok=True)
+        write_outputs(folder, {PICTURE_FILE: None})
         return []
     picture = draw_tuning(searches)
-    atomic_write(folder / PICTURE_FILE, picture)
+    write_outputs(folder, {PICTURE_FILE: picture})
     return [HtmlReportSection.from_picture("Trials", "The validation score of each trial", picture), *trials]
 
 

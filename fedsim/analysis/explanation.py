@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.comparison_files import write_files
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv, render_text
 from fedsim.analysis.results.compared import ComparisonMetric
@@ -32,6 +31,7 @@ from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.contracts import Vector
 from fedsim.core.wording import count_noun
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
+from fedsim.system.owned_files import write_outputs
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -247,5 +247,5 @@ def write_explanation_files(explanation: Explanation) -> None:
         "explanation.csv": render_csv(explanation.scores),
         "explanation.md": render_markdown(replace(table, title=f"{table.title}.")),
     }
-    write_files(explanation.folder, tables)
-    write_files(explanation.folder, {"explanation.png": save_figure(explanation.plot(), "png", explanation.name)})
+    write_outputs(explanation.folder, tables)
+    write_outputs(explanation.folder, {"explanation.png": save_figure(explanation.plot(), "png", explanation.name)})

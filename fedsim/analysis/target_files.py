@@ -14,7 +14,7 @@ from fedsim.analysis.results.x_axis import TIME_AXIS
 from fedsim.analysis.views.table import Table
 from fedsim.analysis.views.target import build_target_table, plot_target_costs
 from fedsim.metrics.main_metric import mark_training_score
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_outputs
 
 CSV_FILE = "target.csv"
 PNG_FILE = "target.png"
@@ -29,23 +29,21 @@ def build_target_answer(costs: TargetCosts) -> Table:
 
 def write_target_files(folder: Path, title: str, costs: TargetCosts | None) -> list[HtmlReportSection]:
     """Replace the files about an earlier target, and return the table and the plot as sections of a report."""
-    for name in (CSV_FILE, PNG_FILE, HTML_FILE):
-        (folder / name).unlink(missing_ok=True)
     if costs is None:
+        write_outputs(folder, dict.fromkeys((CSV_FILE, PNG_FILE, HTML_FILE)))
         return []
     frame = costs.to_frame()
     if doubts := costs.runs.find_doubts(TIME_AXIS):
         frame["virtual_s_unreliable"] = [doubts.get(run, "") for row in costs.rows for run in row.run_ids]
     if mark_training_score(costs.target.metric, (run.row.summary for run in costs.runs.runs)):
         frame["scored_on"] = "training examples"
-    atomic_write(folder / CSV_FILE, render_csv(frame).encode())
+    png = None
     pictures = []
     if plot := plot_target_costs(costs):
         png = figures.render_panels_png("", [plot], 1, 7.5)
-        atomic_write(folder / PNG_FILE, png)
         pictures.append(HtmlReportSection.from_picture("Time against bytes", plot.title, png))
     answer = HtmlReportSection.from_table(build_target_answer(costs))
-    atomic_write(folder / HTML_FILE, page(title, [], [answer, *pictures]).encode())
+    write_outputs(folder, {CSV_FILE: render_csv(frame), PNG_FILE: png, HTML_FILE: page(title, [], [answer, *pictures])})
     return [
         replace(section, leads=True) for section in (HtmlReportSection.from_table(build_target_table(costs)), *pictures)
     ]

@@ -34,6 +34,7 @@ MANIFEST_FILE = "manifest.json"
 """The file in each checkpoint that names its run."""
 MEMORY_FOLDER = "memory"
 BACKUP_FOLDER = ".earlier"
+TRACKER_FOLDERS = ("tensorboard", "wandb")
 
 ROUND_TABLES = (ROUNDS_FILE, SCALARS, CLIENT_VALUES)
 """The files whose lines begin with their round."""
@@ -55,7 +56,6 @@ RUN_OUTPUT_NAMES = (
     SERVICE_SPOOL_FILE,
     "spool-service.refused",
     MEMORY_FOLDER,
-    "tensorboard",
-    "wandb",
+    *TRACKER_FOLDERS,
 )
-"""All that a run writes into its folder. `--overwrite` removes only these."""
+"""All that a run writes into its folder. `--overwrite` removes only these, and keeps the user's files among them."""

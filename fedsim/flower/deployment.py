@@ -48,6 +48,7 @@ from fedsim.scenario import Scenario, find_parent_container, scenario_hash, to_m
 from fedsim.scenario.plugins import find_plugins
 from fedsim.server.base import ServerState
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
+from fedsim.system.owned_files import write_outputs
 
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE = DEPLOYMENT_FILE
@@ -118,6 +119,7 @@ class Deployment:
         self._replay_options: dict[str, Any] = {}
         self._cohorts = np.zeros((0, (population.num_clients + 7) // 8), np.uint8)
         self._state_file = self.path / CHECKPOINT_FOLDER / "state.npz"
+        self._owns_replay = True
         app = {
             **app,
             "num_clients": population.num_clients,
@@ -285,7 +287,10 @@ class Deployment:
         if "server" in sections:
             replay["server"] = sections["server"]
         text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in replay.items())
-        atomic_write(self.path / REPLAY_FILE, f"# Extend this file with the data, model and client.\n{text}".encode())
+        # One warning is enough if the user has edited the file.
+        if self._owns_replay:
+            header = "# Extend this file with the data, model and client.\n"
+            self._owns_replay = bool(write_outputs(self.path, {REPLAY_FILE: header + text}))
 
 
 def _read_arrays(file: Path) -> Arrays:

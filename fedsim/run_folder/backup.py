@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,7 +11,6 @@ from fedsim.core.run_files import (
     BACKED_UP_FILES,
     BACKUP_FOLDER,
     CHECKPOINT_FOLDER,
-    EVENT_LOG,
     SUMMARY_FILE,
 )
 from fedsim.metrics.summary_types import Summary
@@ -32,9 +31,10 @@ class RunResultsBackup:
 
     summary: Summary
     backup_folder: Path
+    user_files: Container[str] = ()
 
     @classmethod
-    def back_up(cls, folder: Path) -> RunResultsBackup | None:
+    def back_up(cls, folder: Path, user_files: Container[str] = ()) -> RunResultsBackup | None:
         """Back up the results in a run folder and return the backup. Return None if the folder has no results yet."""
         summary = read_summary(folder)
         kept = folder / BACKUP_FOLDER
@@ -50,7 +50,7 @@ class RunResultsBackup:
                 for name in (*BACKED_UP_FILES, SUMMARY_FILE):
                     if (path := locate_file(folder, name)).is_file():
                         shutil.copyfile(path, staging / name)
-        return cls(summary, kept)
+        return cls(summary, kept, user_files)
 
     @property
     def completed_rounds(self) -> int:
@@ -80,7 +80,7 @@ class RunResultsBackup:
         for name in BACKED_UP_FILES:
             if (self.backup_folder / name).is_file():
                 atomic_write(locate_file(folder, name), (self.backup_folder / name).read_bytes())
-            elif name == EVENT_LOG:
+            else:
                 locate_file(folder, name).unlink(missing_ok=True)
         checksums = self.summary.get(CHECKSUMS_KEY)
         if not isinstance(checksums, Mapping) or is_summary_modified(
@@ -91,7 +91,7 @@ class RunResultsBackup:
         files = {name: digest for name, digest in checksums.items() if not name.startswith(checkpoint_prefix)}
         files |= {
             name: digest
-            for name, digest in compute_file_checksums(folder).items()
+            for name, digest in compute_file_checksums(folder, self.user_files).items()
             if name.startswith(checkpoint_prefix)
         }
         return write_summary(folder / SUMMARY_FILE, {**self.summary, CHECKSUMS_KEY: files})

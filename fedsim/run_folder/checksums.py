@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -29,12 +29,17 @@ CHECKSUMS_KEY: Final = "files"
 """The key in summary.json that holds the sha256 of the folder's files."""
 
 
-def compute_file_checksums(folder: Path) -> dict[str, str]:
-    """Return the sha256 of the run's files by relative path. Error logs and the summary itself are excluded."""
+def compute_file_checksums(folder: Path, user_files: Container[str] = ()) -> dict[str, str]:
+    """Return the sha256 of the run's files by relative path."""
+    return {name: hash_file(path) for name, path in list_run_files(folder).items() if name not in user_files}
+
+
+def list_run_files(folder: Path) -> dict[str, Path]:
+    """Return the files under a run's names by relative path. Error logs and the summary itself are excluded."""
     paths = {name: locate_file(folder, name) for name in CHECKSUMMED_FILES}
     nested = sorted(path for name in CHECKSUMMED_FOLDERS for path in (folder / name).rglob("*"))
     paths |= {path.relative_to(folder).as_posix(): path for path in nested}
-    return {name: hash_file(path) for name, path in paths.items() if path.is_file()}
+    return {name: path for name, path in paths.items() if path.is_file()}
 
 
 def has_rounds_csv_changed(folder: Path, summary: Summary) -> bool:
@@ -109,7 +114,7 @@ def _describe_changed_files(folder: Path, checksums: Any) -> Iterator[str]:
         else:
             if current != digest:
                 yield f"{name}: was altered after the run ended (sha256 was {digest}, is {current})"
-    for name in compute_file_checksums(folder).keys() - checksums.keys():
+    for name in list_run_files(folder).keys() - checksums.keys():
         yield f"{name}: was added after the run ended"
 
 

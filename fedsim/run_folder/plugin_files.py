@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,13 +14,19 @@ from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.system.files import atomic_write, reporting_disk_errors
+from fedsim.system.owned_files import write_outputs
+
+log = logging.getLogger("fedsim")
 
 
 def copy_plugin_sources(folder: RunFolder, scenario: Scenario) -> None:
     """Copy the Python files of the scenario's plugins into the run folder, as a record of the code that ran."""
-    folder.get_path(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
+    write_outputs(folder.path, {ERROR_LOG: None})  # From an earlier session.
     for name, path in collect_plugin_sources(scenario).items():
         copy = folder.get_path(CODE_FOLDER) / name
+        if f"{CODE_FOLDER}/{name}" in folder.user_files:
+            log.warning("%s: kept, because you wrote it; the run has no copy of its plugin", copy)
+            continue
         with reporting_disk_errors(folder.path):
             copy.parent.mkdir(parents=True, exist_ok=True)
             atomic_write(copy, Path(resolve_local_path(path)).read_bytes())
@@ -50,6 +57,7 @@ def save_plugin_traceback(folder: RunFolder, error: FedsimError, destination: Pa
     If the run executes on another machine, `destination` is the path to which its folder will be copied. The message
     then names that path.
     """
-    if error.details and folder.holds_lock():
-        atomic_write(folder.get_path(ERROR_LOG), error.details.encode("utf-8", "replace"))
+    if not error.details or not folder.holds_lock():
+        return
+    if write_outputs(folder.path, {ERROR_LOG: error.details.encode("utf-8", "replace")}):
         error.args = (f"{error}; the traceback is in {(destination or folder.path) / ERROR_LOG}",)

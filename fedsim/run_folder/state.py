@@ -29,7 +29,7 @@ from fedsim.core.run_files import (
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.system.files import TEMPORARY_SUFFIX
+from fedsim.system.files import is_temporary_name
 
 FINISHED_STATUSES = ("completed", "stopped", "diverged")
 """The statuses of a run that has nothing left to resume."""
@@ -78,8 +78,9 @@ def was_cut_off_at_start(folder: Path) -> bool:
     """Return whether a folder has only the first files of a run, which cannot be resumed but may be overwritten."""
     if has_scenario(folder) or not os.path.isdir(folder):
         return False
-    names = {name for name in os.listdir(folder) if not name.endswith(TEMPORARY_SUFFIX)}
-    return METADATA_FILE in names or names - {HIDDEN_EVENT_LOG} == {LOCK_FILE}
+    names = {name for name in os.listdir(folder) if not is_temporary_name(name)}
+    has_metadata = METADATA_FILE in names and read_run_id(folder) is not None
+    return has_metadata or names - {HIDDEN_EVENT_LOG} == {LOCK_FILE}
 
 
 def require_scenario(folder: Path) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +37,7 @@ from fedsim.scenario import Scenario, dump, to_mapping
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.scenario.serialization import hide_store_password
 from fedsim.system.files import TEMPORARY_SUFFIX, atomic_write
+from fedsim.system.owned_files import write_outputs
 
 DRIVER_SECTIONS = ("engine", "metrics", "checkpoint", "folder")
 """The sections in which the worker's scenario differs. The scenario hash is the same."""
@@ -104,20 +105,25 @@ def get_sent_run_id(received: SentFiles) -> str:
     return str(json.loads(received[METADATA_FILE] or "")["run"])
 
 
-def write_from_worker(folder: Path, checkpoints: Path, received: SentFiles, scenario: Scenario) -> None:
+def write_from_worker(
+    folder: Path, checkpoints: Path, received: SentFiles, scenario: Scenario, user_files: Container[str] = ()
+) -> None:
     """Make the folder equal to the worker's, but for the summary and the driver's sections of the `scenario`."""
     files = {name: content for name, content in received.items() if content is not None and name != SUMMARY_FILE}
     files |= _replace_sections(files, scenario, began=OriginalRunPaths.read(folder))
     for name, source in collect_plugin_sources(scenario).items():
         if f"{CODE_FOLDER}/{name}" not in files and source.is_file():
             files[f"{CODE_FOLDER}/{name}"] = source.read_bytes()
+    if ERROR_LOG in files or ERROR_LOG not in received:
+        write_outputs(folder, {ERROR_LOG: files.pop(ERROR_LOG, None)})
+    files = {name: content for name, content in files.items() if name not in user_files}
     # The scenario marks the folder as a run's, and a checkpoint needs the rounds before it.
     for name in sorted(files, key=lambda name: (name != SCENARIO_FILE, name.count("/"), name)):
         path = _locate(folder, checkpoints, name)
         path.parent.mkdir(parents=True, exist_ok=True)
         atomic_write(path, files[name])
     for name, path in _list_files(folder, checkpoints).items():
-        if name not in received and name not in files:
+        if name not in received and name not in files and name not in user_files and name != ERROR_LOG:
             path.unlink()
             for parent in path.parents[: name.count("/")]:
                 with suppress(OSError):
@@ -127,12 +133,14 @@ def write_from_worker(folder: Path, checkpoints: Path, received: SentFiles, scen
 def save_sent_traceback(folder: Path, received: SentFiles) -> None:
     """Keep the traceback of a run that failed before it trained."""
     if folder.is_dir() and (traceback := received.get(ERROR_LOG)):
-        atomic_write(folder / ERROR_LOG, traceback)
+        write_outputs(folder, {ERROR_LOG: traceback})
 
 
-def stage_summary(folder: Path, summary: Summary) -> Summary:
+def stage_summary(folder: Path, summary: Summary, user_files: Container[str] = ()) -> Summary:
     """Write the summary under a temporary name, with the checksums of the driver's files, and return it."""
-    return write_summary(folder / _STAGED_SUMMARY, {**summary, CHECKSUMS_KEY: compute_file_checksums(folder)})
+    return write_summary(
+        folder / _STAGED_SUMMARY, {**summary, CHECKSUMS_KEY: compute_file_checksums(folder, user_files)}
+    )
 
 
 def publish_summary(folder: Path) -> None:

@@ -2,36 +2,45 @@
 
 from __future__ import annotations
 
+import logging
 import os
-import shutil
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import DiskError, LockedError
+from fedsim.core import DiskError, LockedError, ScenarioError
 from fedsim.core.run_files import (
     CLIENT_MODELS_FILE,
+    ERROR_LOG,
+    EVENT_LOG,
     LOCK_FILE,
     PARAMS_FILE,
+    RAY_LOG,
     ROUNDS_FILE,
     RUN_OUTPUT_NAMES,
     SCENARIO_FILE,
     SUMMARY_FILE,
+    TRACKER_FOLDERS,
 )
 from fedsim.core.state_serialization import save_arrays
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.backup import RunResultsBackup
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
-from fedsim.run_folder.formats.event_log import reveal_log
+from fedsim.run_folder.formats.event_log import locate_file, reveal_log
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import write_summary
+from fedsim.run_folder.user_files import find_user_files, remove_run_files
 from fedsim.system.files import atomic_write, remove_temporary_files, reporting_disk_errors
+from fedsim.system.owned_files import write_outputs
 from fedsim.system.process_resources import lock_file
+
+log = logging.getLogger("fedsim")
 
 
 class RunFolder:
@@ -44,15 +53,35 @@ class RunFolder:
         while not self.holds_lock():  # The previous owner removed the file between our open and our lock.
             os.close(self._lock)
             self._lock = _acquire_lock(path)
+        if os.pread(self._lock, 32, 0).strip(b"0123456789\0\n"):
+            os.close(self._lock)
+            raise ScenarioError(f"{self._lock_file}: fedsim needs this name, but did not write the file; move it away")
         os.ftruncate(self._lock, 0)
         os.write(self._lock, str(os.getpid()).encode())
+        # Only until the summary is replaced can these be told from the run's own.
+        self.user_files = find_user_files(path)
 
     def clear(self) -> None:
         """Remove the files that a run writes, except the lock. The user's other files stay."""
+        kept = [*self.user_files, *self._find_others_logs()]
+        write_outputs(self.path, dict.fromkeys((ERROR_LOG, RAY_LOG)))
         for name in RUN_OUTPUT_NAMES:
-            if name != LOCK_FILE:
-                _remove_path(self.path / name)
+            if name not in (LOCK_FILE, ERROR_LOG, RAY_LOG):
+                remove_run_files(self.path, name, kept)
         remove_temporary_files(self.path)
+        if kept:
+            log.warning("%s: kept %s, which fedsim did not write", self.path, ", ".join(kept))
+
+    def _find_others_logs(self) -> list[str]:
+        """Return the names that no checksum covers, and that another program uses."""
+        scenario = b""
+        with suppress(OSError):
+            scenario = self.get_path(SCENARIO_FILE).read_bytes()
+        names = [name for name in TRACKER_FOLDERS if self.get_path(name).exists() and name.encode() not in scenario]
+        events = self.get_path(EVENT_LOG)
+        if events.is_file() and events.stat().st_size and locate_file(self.path, EVENT_LOG) != events:
+            names.append(EVENT_LOG)
+        return names
 
     def release(self, *, has_open_sinks: bool = False) -> None:
         """Unlock the run folder. A caller that `has_open_sinks` calls `reveal_log` once they are closed."""
@@ -94,7 +123,7 @@ class RunFolder:
 
     def set_results_aside(self) -> RunResultsBackup | None:
         """Back up the results of an earlier session, if there are any. Call this before any other write."""
-        backup = RunResultsBackup.back_up(self.path)
+        backup = RunResultsBackup.back_up(self.path, self.user_files)
         # It is written again only if the run ends normally.
         self.get_path(CLIENT_MODELS_FILE).unlink(missing_ok=True)
         return backup
@@ -110,7 +139,7 @@ class RunFolder:
     def write_summary(self, summary: Summary, *, checksums: bool = True) -> Summary:
         """Mark the run as ended, and return the summary as written, with the `checksums` of all other files."""
         if checksums:
-            summary = {**summary, CHECKSUMS_KEY: compute_file_checksums(self.path)}
+            summary = {**summary, CHECKSUMS_KEY: compute_file_checksums(self.path, self.user_files)}
         return write_summary(self.get_path(SUMMARY_FILE), summary)
 
     def remove_summary(self) -> None:
@@ -160,11 +189,3 @@ def _is_run_folder_locked(path: Path) -> bool:
     except OSError as error:  # Other errors mean that the file is gone, or the run will report them.
         return isinstance(error, BlockingIOError)
     return False
-
-
-def _remove_path(path: Path) -> None:
-    with reporting_disk_errors(path):
-        if path.is_dir() and not path.is_symlink():  # Remove a link, never its target.
-            shutil.rmtree(path)
-        else:
-            path.unlink(missing_ok=True)

@@ -43,7 +43,7 @@ from fedsim.study.execution.run_execution import (
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.sweep_trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_not_measured
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_outputs
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 if TYPE_CHECKING:
@@ -254,7 +254,7 @@ def sweep(
                     batch = batches.send(_execute_batch_of_runs(batch, runner, points, on_result))
         finally:
             result = Sweep(folder, tuple(points), scorer, _target=target or get_stop_target(scenario))
-            atomic_write(folder / CSV_FILE, render_csv(result.table).encode())
+            write_outputs(folder, {CSV_FILE: render_csv(result.table)})
         outcomes = ((point.scenario, point.outcome) for point in points if point.outcome is not None)
         note_equal_client_weights(scenario, outcomes, on_progress)
         ended = [point.outcome for point in points if point.outcome is not None]

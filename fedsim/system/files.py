@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,7 +17,7 @@ from fedsim.core.errors import DiskError, ScenarioError
 
 TEMPORARY_SUFFIX = ".tmp"
 """The suffix of every temporary name. A file with this suffix is never a result."""
-
+_TEMPORARY_NAME = re.compile(r"\.(.+\.\d+|summary\.json|access-[0-9a-f]{16})\.tmp", re.DOTALL)
 
 MAX_NAME_BYTES = 255
 """The maximum length of a file name in bytes."""
@@ -78,6 +79,8 @@ def fsync_folder(folder: Path) -> None:
 
 def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) -> None:
     """Write a file so that a reader, even after a crash, finds either the old or the new content.
+
+    This replaces any file. If fedsim chooses the name, and not the user, call `owned_files.write_outputs` instead.
 
     Parameters
     ----------
@@ -142,9 +145,14 @@ def _sync_file(path: Path) -> None:
         os.fsync(file.fileno())
 
 
+def is_temporary_name(name: str) -> bool:
+    """Return whether a name is one of fedsim's temporary names, such as `.NAME.PID.tmp`."""
+    return _TEMPORARY_NAME.fullmatch(name) is not None
+
+
 def remove_temporary_files(folder: str | Path) -> list[Path]:
     """Remove the temporary files that a killed process left in a folder. No other process may be writing there."""
-    leftovers = list(Path(folder).glob(f".*{TEMPORARY_SUFFIX}"))
+    leftovers = [item for item in Path(folder).glob(".*") if is_temporary_name(item.name)]
     for item in leftovers:
         if item.is_dir() and not item.is_symlink():
             shutil.rmtree(item, ignore_errors=True)

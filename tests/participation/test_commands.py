@@ -65,7 +65,7 @@ def test_participation_command_prints_table_and_writes_plots(scenario: Path) -> 
     for word in ("toy: bernoulli, 20 clients, 40 rounds", "cohort size", "empty rounds", "age, worst", "gaps between"):
         assert word in said
     names = {"participation.png", "presence.png", "cohorts.png", "gaps.png", "labels.png"}
-    assert {path.name for path in out.iterdir()} == names | {"participation.json"}
+    assert {path.name for path in out.glob("[!.]*")} == names | {"participation.json"}
     assert all((out / name).read_bytes().startswith(b"\x89PNG") for name in names)
     known = json.loads((out / "participation.json").read_text())
     assert (known["clients"], known["rounds"]) == (20, 40)

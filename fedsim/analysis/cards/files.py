@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.analysis.cards.result import PaperReproductionResult
-from fedsim.analysis.comparison_files import write_files, write_tuning_report
+from fedsim.analysis.comparison_files import write_tuning_report
 from fedsim.analysis.render import figures
 from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.html import HtmlReportSection, page
@@ -23,8 +23,8 @@ from fedsim.analysis.views.comparison import select_main_panels
 from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import to_json_types
-from fedsim.system.files import atomic_write
 from fedsim.system.json_records import format_json_records
+from fedsim.system.owned_files import write_outputs
 
 JSON_FILE = "card.json"
 HTML_FILE = "report.html"
@@ -53,7 +53,7 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     notes = list_caveats(result.results, *result.card.shown_columns, GENERAL)
     if paper := stack_for_paper(result.summary_tables):
         paper[0] = replace(paper[0], notes=notes, appendix=build_choices_table(result.results))
-    write_files(folder, {JSON_FILE: content, TEX_FILE: render_latex(*paper)})
+    write_outputs(folder, {JSON_FILE: content, TEX_FILE: render_latex(*paper)})
     tables = [replace(result.provenance_table, notes=list_caveats(result.results, GENERAL)), *result.tables]
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
     sections = [*map(HtmlReportSection.from_table, tables), *write_tuning_report(folder, result.comparisons)]
@@ -62,10 +62,9 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     target = result.comparison.requested_target
     sections += write_target_files(folder, title, None if target is None else TargetCosts(result.results, target))
     panels = name_methods(result.panels, result.comparison._results.methods)
-    atomic_write(folder / HTML_FILE, page(title, panels, sections).encode())
+    write_outputs(folder, {HTML_FILE: page(title, panels, sections)})
     if "" in result.comparisons:
         panels = select_main_panels(panels)
     if panels:
-        figures.write_caption(folder / SVG_FILE, panels)
-        atomic_write(folder / PNG_FILE, render_panels_png(title, drop_notes(panels)))
-        atomic_write(folder / SVG_FILE, figures.render_vector_figure(title, panels, "svg"))
+        write_outputs(folder, {PNG_FILE: render_panels_png(title, drop_notes(panels))})
+        figures.write_figure(folder / SVG_FILE, figures.render_vector_figure(title, panels, "svg"), panels)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from fedsim.analysis.comparison_files import write_files
 from fedsim.analysis.phase.map import PhaseMap
 from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.views.phase import chart_phase_map
+from fedsim.system.owned_files import write_outputs
 
 CSV_FILE = "phase.csv"
 BORDERS_FILE = "borders.csv"
@@ -18,8 +18,8 @@ def write_phase_diagram_files(phase_map: PhaseMap) -> None:
     table = phase_map.table
     if phase_map._doubts:
         table["unreliable"] = "; ".join(phase_map._doubts)
-    write_files(phase_map.folder, {CSV_FILE: render_csv(table), BORDERS_FILE: render_csv(phase_map.borders)})
-    write_files(phase_map.folder, {name: render_phase_map(phase_map, name[-3:]) for name in (PNG_FILE, PDF_FILE)})
+    write_outputs(phase_map.folder, {CSV_FILE: render_csv(table), BORDERS_FILE: render_csv(phase_map.borders)})
+    write_outputs(phase_map.folder, {name: render_phase_map(phase_map, name[-3:]) for name in (PNG_FILE, PDF_FILE)})
 
 
 def render_phase_map(phase_map: PhaseMap, kind: str) -> bytes:

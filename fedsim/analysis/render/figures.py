@@ -12,6 +12,7 @@ from fedsim.analysis.render.text import render_text
 from fedsim.analysis.views.chart import Chart, Picture, format_caption
 from fedsim.analysis.views.table import Table
 from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import record_earlier_files, write_outputs
 from fedsim.system.terminal import escape_control_characters
 
 LINE_HEIGHT = 0.19
@@ -34,10 +35,21 @@ def render_vector_figure(
     return save_figure(draw_paper_figure(panels, width, heading), kind, title, PAPER_STYLE)
 
 
+def write_figure(path: Path, content: bytes, panels: Sequence[Chart], *, is_named_by_user: bool = False) -> bool:
+    """Write a figure and its caption. Return False if a user's file has the figure's name."""
+    if is_named_by_user:
+        record_earlier_files(path.parent)
+        atomic_write(path, content)
+    elif not write_outputs(path.parent, {path.name: content}):
+        return False
+    write_caption(path, panels)
+    return True
+
+
 def write_caption(figure: Path, panels: Sequence[Chart]) -> None:
     """Write the caption of `NAME.pdf` to `NAME.caption.txt`. An HTML page holds its own."""
     if figure.suffix.lower() != ".html":
-        atomic_write(figure.with_suffix(".caption.txt"), escape_control_characters(format_caption(panels)).encode())
+        write_outputs(figure.parent, {f"{figure.stem}.caption.txt": escape_control_characters(format_caption(panels))})
 
 
 def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: float) -> bytes:

@@ -25,6 +25,7 @@ from fedsim.backends.ray.reaper import SESSION_VARIABLE, clean_up_session
 from fedsim.core import CapacityError, ClusterLostError
 from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
 from fedsim.system import cgroup, process_resources
+from fedsim.system.owned_files import write_outputs
 from fedsim.system.signals import get_stop_signals
 
 FIXED_ENVIRONMENT = {
@@ -312,4 +313,4 @@ def _save_error_logs(folder: Path, log: Path) -> None:
         if text:
             texts.append(f"== {path.name}\n{text}\n")
     if texts and log.parent.is_dir():
-        log.write_text("\n".join(texts))
+        write_outputs(log.parent, {log.name: "\n".join(texts)})

@@ -60,8 +60,7 @@ def figure(
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
     from fedsim.analysis.publish import choose_figure_format, open_figure, render_figure
-    from fedsim.analysis.render.figures import write_caption
-    from fedsim.system.files import atomic_write
+    from fedsim.analysis.render.figures import write_figure
 
     kind = choose_figure_format(out)
     options = {"x": x, "y": y, "panels": panels, "width": width, "band": band, "smooth": smooth}
@@ -74,9 +73,9 @@ def figure(
         rows = curves.runs.runs
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
-        atomic_write(path, content)
-        write_caption(path, [named[panel_name]] if panel_name else curves.panels)
-        typer.echo(f"{path}: {len(rows)} {pluralize('run', len(rows))}")
+        shown = [named[panel_name]] if panel_name else curves.panels
+        if write_figure(path, content, shown, is_named_by_user=path == out):
+            typer.echo(f"{path}: {len(rows)} {pluralize('run', len(rows))}")
     if excluded:
         typer.echo(f"excluded runs: {excluded}", err=True)
 

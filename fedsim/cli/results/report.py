@@ -36,14 +36,14 @@ def report(
         stored = {row.run: row for row in database.runs([row.run for row in found])}
         rows = [replace(stored.get(row.run, row), folder=row.folder, status=row.status) for row in found]
         database.fetch(rows, vectors=True)
-        from fedsim.analysis.render.figures import write_caption
+        from fedsim.analysis.render.figures import write_figure
         from fedsim.analysis.report import build_report
         from fedsim.system.files import atomic_write
 
         run_report = build_report(database, rows, title)
         if kind in ("pdf", "svg"):
-            atomic_write(out, run_report.to_vector_figure("pdf" if kind == "pdf" else "svg"))
-            write_caption(out, run_report._named_panels)
+            content = run_report.to_vector_figure("pdf" if kind == "pdf" else "svg")
+            write_figure(out, content, run_report._named_panels, is_named_by_user=True)
         else:
             atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
         groups = len(run_report.results.groups)

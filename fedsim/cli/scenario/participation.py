@@ -172,14 +172,16 @@ def _write_files(
     import json
 
     from fedsim.analysis.render.figures import render_panels_png
-    from fedsim.system.files import atomic_write
+    from fedsim.system.owned_files import write_outputs
 
     pictures = {"participation.png": render_panels_png(title, [*charts.values()], columns)}
     pictures |= {f"{name}.png": render_panels_png("", [chart], width=7.2) for name, chart in charts.items()}
     folder.mkdir(parents=True, exist_ok=True)
-    for name, content in (pictures | {"participation.json": json.dumps(numbers, indent=2).encode()}).items():
-        atomic_write(folder / name, content)
-    typer.echo(f"\npictures in {folder}: {', '.join(pictures)}; numbers in participation.json")
+    written = write_outputs(folder, {**pictures, "participation.json": json.dumps(numbers, indent=2)})
+    line = f"\npictures in {folder}: {', '.join(name for name in written if name in pictures) or 'none'}"
+    if "participation.json" in written:
+        line += "; numbers in participation.json"
+    typer.echo(line)
 
 
 def _describe_participation_process(config: Any) -> str:

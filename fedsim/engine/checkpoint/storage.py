@@ -15,6 +15,7 @@ the previous one.
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import os
 import shutil
@@ -153,6 +154,10 @@ def _adapt_state_to_old_checkpoint(template: Any, arrays: Mapping[str, npt.NDArr
     return replace(template, progress=replace(progress, compared_rule_states=saved_states))
 
 
+_FOLDER_PATTERN = "round-" + 8 * "[0-9]"
+"""It does not match a user's copy, such as `round-00000050-best`."""
+
+
 def format_checkpoint_folder_name(round: int) -> str:
     """Return the name of a checkpoint's folder. The names sort by round."""
     return f"round-{round:08d}"
@@ -215,7 +220,7 @@ def write_checkpoint(
         on_step("checkpoint.rename")
     on_step("checkpoint.prune")
     # Later checkpoints may exist from before a rollback. They are still valid, so they stay.
-    earlier = sorted(path for path in base.glob("round-*") if kept != path.name < final.name)
+    earlier = sorted(path for path in base.glob(_FOLDER_PATTERN) if kept != path.name < final.name)
     for old in earlier[: max(0, len(earlier) - (keep - 1))]:  # The new one counts toward `keep`.
         shutil.rmtree(old)
 
@@ -256,7 +261,7 @@ def _write_remote_checkpoint(
         (folder / MANIFEST_FILE).write_text(json.dumps(asdict(replace(manifest, files=files)), indent=1))
         final.upload(folder)
     on_step("checkpoint.prune")
-    earlier = [name for name in base.list_entry_names() if kept != name < final.name]
+    earlier = [name for name in fnmatch.filter(base.list_entry_names(), _FOLDER_PATTERN) if kept != name < final.name]
     complete = [name for name in earlier if (base / name).has_file(MANIFEST_FILE)]  # The others were interrupted.
     retained = complete[max(0, len(complete) - (keep - 1)) :]
     for name in earlier:
@@ -372,6 +377,6 @@ def list_checkpoints(base: Path | RemoteCheckpointFolder) -> list[Path | RemoteC
         return [
             base / name
             for name in base.list_entry_names()
-            if name.startswith("round-") and (base / name).has_file(MANIFEST_FILE)
+            if fnmatch.fnmatch(name, _FOLDER_PATTERN) and (base / name).has_file(MANIFEST_FILE)
         ]
-    return [*sorted(base.glob("round-*"))] if base.is_dir() else []
+    return [*sorted(base.glob(_FOLDER_PATTERN))] if base.is_dir() else []

@@ -8,6 +8,7 @@ from pathlib import Path
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.run_folder.state import has_scenario, require_scenario, was_cut_off_at_start
+from fedsim.run_folder.user_files import find_user_files, require_free_names, was_begun_by_fedsim
 from fedsim.run_folder.writer import RunFolder, is_run_output
 from fedsim.system.files import check_path_is_valid, reporting_disk_errors
 
@@ -55,8 +56,10 @@ def check_out_folder(out: str | Path, *, overwrite: bool, inputs: Sequence[Hashe
                 )
     if is_used and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
-    if is_used and not has_scenario(path) and not was_cut_off_at_start(path):
+    holds_run = has_scenario(path) and was_begun_by_fedsim(path)
+    if is_used and not holds_run and not was_cut_off_at_start(path):
         raise ScenarioError(f"--out {path}: the folder contains no run, and --overwrite replaces only runs")
+    require_free_names(path, find_user_files(path))
     return path
 
 

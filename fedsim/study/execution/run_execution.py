@@ -35,6 +35,7 @@ from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
 from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
+from fedsim.run_folder.user_files import find_user_files, require_free_names
 from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
 from fedsim.scenario import (
     AutoEngine,
@@ -73,6 +74,7 @@ from fedsim.study.execution.stored_runs import (
     sort_stored_runs_by_label_match,
 )
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
+from fedsim.system.owned_files import require_own_state
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
@@ -85,6 +87,7 @@ log = logging.getLogger(__name__)
 DATABASE_FILE = "fedsim.db"
 STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning", "card.json", "runs.jsonl")
 """The files and folders that a study writes next to its run folders."""
+STUDY_STATE_FILES = (STUDY_METADATA_FILE, PLAN_FILE, ".tuning.json", ".recorded.json")
 STUDY_FORMAT = VersionedFormat("study")
 CRASH_EXIT_CODE = 1
 """The exit code of a run whose process died or that hit an internal error."""
@@ -359,6 +362,7 @@ def split_finished_and_pending_runs(
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result
         else:
+            require_free_names(folder, find_user_files(folder))
             jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite)
     return finished, jobs
 
@@ -443,6 +447,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         others = [item for item in path.iterdir() if item.name not in (LOCK_FILE, STUDY_METADATA_FILE, PLAN_FILE)]
         if others and not any((path / name).exists() for name in STUDY_OUTPUTS) and not any(map(has_scenario, others)):
             raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
+        require_own_state(path, STUDY_STATE_FILES)
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     lock = RunFolder(path)

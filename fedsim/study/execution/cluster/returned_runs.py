@@ -198,11 +198,15 @@ class ReturnedRun:
         record_in_memory_plugins(run, self._scenario)
         self.job = replace(self.job, overwrite=False)
 
+    @property
+    def _user_files(self) -> list[str]:
+        return [] if self._lock is None else self._lock.user_files
+
     def _write_files(self, received: Mapping[str, bytes | None]) -> None:
         run = get_sent_run_id(received)
         if self._lock is None:
             self._claim_folder(run)
-        write_from_worker(self._folder, self._locate_checkpoints(run), received, self._scenario)
+        write_from_worker(self._folder, self._locate_checkpoints(run), received, self._scenario, self._user_files)
 
     def _deliver(self, received: list[Event]) -> None:
         store = resolve_run_database_address(self._folder, self._scenario.metrics.store)
@@ -213,7 +217,8 @@ class ReturnedRun:
                     replace(event, scenario=replace_yaml_sections(event.scenario, self._scenario), store=store)
                 )
             elif isinstance(event, RunEnded):
-                events.append(replace(event, summary=stage_summary(self._folder, {**event.summary, "store": store})))
+                summary = stage_summary(self._folder, {**event.summary, "store": store}, self._user_files)
+                events.append(replace(event, summary=summary))
             else:
                 events.append(event)
         spool = LocalBufferFileSink(store, self._folder / SPOOL_FILE)

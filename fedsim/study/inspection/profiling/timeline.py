@@ -9,7 +9,7 @@ import numpy as np
 from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.views.chart import AxisOptions, Boxes, Plot, label_positions
 from fedsim.study.inspection.profiling.profile import PHASES, RoundTimeProfile, RunTimeProfile
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_outputs
 
 _DRIVER_PHASES = {
     "driver": ("choose", "ship", "idle", "step", "record", "evaluate", "save"),
@@ -58,4 +58,5 @@ def draw_timeline(profile: RunTimeProfile, path: Path) -> None:
             marks.append(Boxes(scale * starts, scale * lengths, rows - 0.35, 0.7, phase, color, texts=texts))
     x = AxisOptions(f"{unit} since round {timing.round} began", (0, scale * timing.wall_s))
     title = f"{profile.name}: a round of {scale * timing.wall_s:.3g} {unit}"
-    atomic_write(path, render_panels_png("", [Plot(title, x, label_positions("", processes), marks)], width=9))
+    picture = render_panels_png("", [Plot(title, x, label_positions("", processes), marks)], width=9)
+    write_outputs(path.parent, {path.name: picture})
