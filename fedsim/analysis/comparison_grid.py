@@ -24,7 +24,7 @@ from fedsim.analysis.views.main_table import tabulate, to_frame
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
 from fedsim.store.database import RunRow
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_outputs
 
 if TYPE_CHECKING:
     import matplotlib.figure
@@ -138,8 +138,8 @@ def write_grid_files(grid: ComparisonGrid) -> None:
     except ScenarioError as error:  # Every run has failed, which the command reports.
         log.warning("%s was not written: %s", TEX_FILE, error)
         return
-    for name, kind in ((TEX_FILE, "latex"), (MARKDOWN_FILE, "markdown"), (TABLE_CSV_FILE, "csv")):
-        atomic_write(grid.folder / name, FORMATS[kind](table).encode())
+    kinds = {TEX_FILE: "latex", MARKDOWN_FILE: "markdown", TABLE_CSV_FILE: "csv"}
+    write_outputs(grid.folder, {name: FORMATS[kind](table) for name, kind in kinds.items()})
     write_study_figure(grid.folder, [entry.outcome for entry in grid.entries], grid._figure_options)
 
 

@@ -202,8 +202,7 @@ def figure(
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel}
     with open_figure(runs, where, store, {**options, **labels, "xlim": xlim, "ylim": ylim}) as curves:
         if out is not None and kind is not None:
-            atomic_write(Path(out), render_figure(curves, kind))
-            figures.write_caption(Path(out), curves.panels)
+            figures.write_figure(Path(out), render_figure(curves, kind), curves.panels, is_named_by_user=True)
         if curves.excluded_runs_note:
             log.warning("excluded runs: %s", curves.excluded_runs_note)
         return draw_figure(curves)
@@ -279,8 +278,7 @@ def write_study_figure(folder: Path, runs: Iterable[RunResult], config: Figure) 
     rows = tuple(read_run_folders(run.folder for run in runs))
     try:
         curves = MetricCurvesFigure(None, rows, config)
-        atomic_write(folder / FIGURE_FILE, render_figure(curves, "pdf"))
-        figures.write_caption(folder / FIGURE_FILE, curves.panels)
+        figures.write_figure(folder / FIGURE_FILE, render_figure(curves, "pdf"), curves.panels)
     except ScenarioError as error:  # Training has finished, so this should not fail the command.
         log.warning("%s was not written: %s", FIGURE_FILE, error)
 
