@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from fedsim.clients.clustering_pass import train_for_clustering
 from fedsim.clients.node import Node
 from fedsim.clients.personal import own_models
 from fedsim.clients.update_random_projection import project_updates, project_updates_for_probe
@@ -12,6 +13,7 @@ from fedsim.system.remote_checkpoint_folder import call_node_with_remote_checkpo
 
 _FUNCTIONS: tuple[Callable[..., Any], ...] = (
     try_writing,
+    train_for_clustering,
     project_updates,
     project_updates_for_probe,
     own_models.compute_client_losses,

@@ -8,6 +8,7 @@ from fedsim.clients.hooks.compression import CompressUpdate, CompressVectors
 from fedsim.clients.hooks.last_seen import KeepLastModel
 from fedsim.clients.hooks.local_buffers import KeepBuffers
 from fedsim.clients.hooks.paused_factors import FillPausedFactors
+from fedsim.clients.hooks.reset_buffers import ResetBuffers
 from fedsim.clients.hooks.round_counts import CountRounds
 from fedsim.clients.uplink_compression import UplinkSettings
 from fedsim.core import ClientHooks, Correction, Layout, LocalTrainingConfig, Rule
@@ -48,5 +49,7 @@ def assemble_hooks(
         yield KeepLastModel()
     if has_server and layout.buffers.local and layout.buffers.num_writable_elements:
         yield KeepBuffers()
+    if model.buffer_mode == "reset" and layout.buffers.num_writable_elements:
+        yield ResetBuffers()
     if work.carry_batches:
         yield CountRounds()

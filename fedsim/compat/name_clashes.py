@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 BUILT_IN = "built_in"
 HIDDEN_OPTIONS = {
     **dict.fromkeys(("BufferedServer", "RoundServer"), ("average_rounds",)),
+    "Clustered": ("clients_per_cluster", "cluster_by", "cluster_start", "clustering_epochs", "preset", "step_from"),
     "Schedule": ("known_probabilities",),
     "Shakespeare": ("path",),
     "TableOptions": ("missing_values", "recording", "repeated_times", "short_clients", "test_after", "test_rows"),

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 import numpy.typing as npt
@@ -27,14 +27,19 @@ class ClusteringDataRequest:
 
     Attributes
     ----------
-    kind : `losses` or `deltas`. With `losses`, the result (M, k) is the mean loss of each model on each client's data.
-        With `deltas`, the result has one row per client, with the update that the client would send in this round. Long
-        updates are shortened by a random projection. If a client fails, its row is NaN.
+    kind : with `losses`, the result (M, k) is the mean loss of each model on each client's data. With `deltas`, it has
+        one row per client, with the update that the client would send in this round. Long updates are shortened by a
+        random projection. With `states`, a row has the whole update, and then the change of the buffers. If a client
+        fails, its row is NaN.
     clients : (M,) ascending client ids. None queries all clients, whether they are available or not.
+    epochs : the local epochs that the clients train, if not as in any other round.
+    moves_models : whether each cluster then starts from the weighted mean of its members' trained models.
     """
 
-    kind: Literal["losses", "deltas"]
+    kind: Literal["losses", "deltas", "states"]
     clients: Ids | None = None
+    epochs: int | None = field(default=None, kw_only=True)
+    moves_models: bool = field(default=False, kw_only=True)
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from torch import nn
 
 LayerWidth = Annotated[int, Ge(1)]
-BufferMode = Literal["average", "local", "frozen"]
+BufferMode = Literal["average", "local", "frozen", "reset"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,7 +230,7 @@ class CustomModel(NeuralNetwork):
     buffers: BufferMode = "average"
     """How to treat BatchNorm statistics and other buffers. `average` takes the mean over the participants, with the
     clients' weights in the objective. `local` keeps each client's own buffers, as in FedBN (Li et al. 2021). `frozen`
-    keeps the initial values."""
+    keeps the initial values, and trains with them. `reset` keeps them too, but trains with batch statistics."""
     lora: Lora | None = field(default=None, metadata=ADDED_LATER)
     """Freeze the module and train low-rank adapters on its linear layers. A module that has a parameter `lora` or
     `**kwargs` receives this key instead."""

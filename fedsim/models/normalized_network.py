@@ -30,7 +30,8 @@ class NormalizedNetwork(NeuralNetwork):
     `vgg11`, 8 for `mobilenet_v2`, and 2 for `resnet20`."""
     buffers: BufferMode = "average"
     """How to treat BatchNorm's statistics. `average` takes the mean over the participants, with the clients' weights in
-    the objective. `local` keeps each client's own. `frozen` keeps the initial values."""
+    the objective. `local` keeps each client's own. `frozen` keeps the initial values, and trains with them. `reset`
+    keeps them too, but trains with batch statistics."""
 
     default_groups: ClassVar[int] = 32
     is_convolutional: ClassVar[bool] = True

@@ -93,6 +93,9 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
     create_initial_model : maps the number of a cluster to the initial parameters of its model.
     projection : a random projection that reduces the dimension of the clients' updates before they are clustered.
     compute_losses : maps a model and some held-out clients to their losses.
+    num_parameters : the length of a model without its buffers.
+    averages_buffers : whether the server's buffers follow those that the clients have trained.
+    select : maps a round and each client's cluster to the participants, in place of `participation`.
     """
 
     def __init__(
@@ -106,7 +109,13 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         create_initial_model: Callable[[int], Parameters],
         projection: RandomProjection,
         compute_losses: Callable[[Parameters, Ids], Vector],
+        num_parameters: int,
+        averages_buffers: bool,
+        select: Callable[[int, Ids], Ids] | None = None,
     ) -> None:
+        self._num_parameters = num_parameters
+        self._averages_buffers = averages_buffers
+        self._select = select
         self._compute_losses = compute_losses
         self.rule = rule
         self.population = population
@@ -203,12 +212,9 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
         query = self.rule.request_clustering_data(clusters.clustering, renumbered)
         self._num_extra_models = self._count_extra_model_downloads(clusters, query)
         if query is not None:
-            clustering, placement = self.rule.assign_clients(
-                clusters.clustering, renumbered, self._collect_clustering_features(query, clusters, server_round, nodes)
-            )
-            clusters = replace(clusters, clustering=clustering)
-            if placement is not None:
-                clusters = self._reassign_clients(clusters, placement, server_round, nodes)
+            clusters = self._cluster_clients(query, clusters, renumbered, nodes)
+        if self._select is not None:
+            cohort = Cohort(server_round, self._select(server_round, clusters.cluster_of))
         self._round_state = clusters
         self._cohort = cohort
         self._clusters = []
@@ -228,23 +234,61 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
             messages += cluster_messages
         return messages
 
-    def _collect_clustering_features(
-        self, query: ClusteringDataRequest, clusters: ClusterState, round: int, grid: NodeGrid
-    ) -> npt.NDArray[Any]:
-        """Return one feature vector per client for clustering: its loss under each cluster's model, or its update."""
+    def _cluster_clients(
+        self, query: ClusteringDataRequest, clusters: ClusterState, cohort: Cohort, grid: NodeGrid
+    ) -> ClusterState:
+        """Ask the clients for their losses or updates, and move them to the clusters that the method chooses."""
         clients = self.population.training_clients
         if query.clients is not None:
             clients = clients[query.clients]
+        models = np.stack([cluster_state.params for cluster_state in clusters.server_states])
+        origins = clusters.cluster_of[clients]
+
+        def train_into(rows: npt.NDArray[Any], method: str, option: object) -> npt.NDArray[Any]:
+            for model, params in enumerate(models):
+                positions = np.flatnonzero(origins == model)
+                if len(positions):
+                    arguments = params, clients[positions], cohort.round, option
+                    rows[positions] = self._collect_per_client_vectors(grid, method, *arguments)
+            return rows
+
+        changes = None
         if query.kind == "losses":
-            models = np.stack([cluster_state.params for cluster_state in clusters.server_states])
-            return self._collect_per_client_vectors(grid, "compute_client_losses", models, clients)
-        rows = np.zeros((len(clients), self._projection.width))
-        for model, cluster_state in enumerate(clusters.server_states):
-            positions = np.flatnonzero(clusters.cluster_of[clients] == model)
-            if len(positions):
-                arguments = cluster_state.params, clients[positions], round, self._projection
-                rows[positions] = self._collect_per_client_vectors(grid, "project_updates", *arguments)
-        return rows
+            answers = self._collect_per_client_vectors(grid, "compute_client_losses", models, clients)
+        elif query.kind == "deltas" and query.epochs is None and not query.moves_models:
+            answers = train_into(np.zeros((len(clients), self._projection.width)), "project_updates", self._projection)
+        else:
+            rows = np.zeros((len(clients), models.shape[1]), np.float32)
+            answers = changes = train_into(rows, "train_for_clustering", query.epochs)
+            if query.kind == "deltas":
+                answers = self._projection.apply(changes[:, : self._num_parameters])
+        clustering, placement = self.rule.assign_clients(clusters.clustering, cohort, answers)
+        clusters = replace(clusters, clustering=clustering)
+        if placement is not None:
+            clusters = self._reassign_clients(clusters, placement, cohort.round, grid)
+        if changes is None or not query.moves_models:
+            return clusters
+        return self._start_from_members(clusters, clients, [models[origin] for origin in origins], changes)
+
+    def _start_from_members(
+        self, clusters: ClusterState, clients: Ids, starts: Sequence[Parameters], changes: Parameters
+    ) -> ClusterState:
+        """Set each cluster's model to the weighted mean of the models that its members have trained."""
+        succeeded = np.isfinite(changes).all(axis=1)
+        averaged = slice(None if self._averages_buffers else self._num_parameters)
+        states = list(clusters.server_states)
+        for model, state in enumerate(states):
+            rows = np.flatnonzero(succeeded & (clusters.cluster_of[clients] == model))
+            weights = self.population.weights[clients[rows]]
+            if not weights.sum():
+                continue
+            mean = np.zeros(len(state.params))
+            for row, share in zip(rows, weights / weights.sum(), strict=True):
+                mean += share * (starts[row].astype(np.float64) + changes[row])
+            params = state.params.copy()
+            params[averaged] = mean[averaged]
+            states[model] = replace(state, params=params)
+        return replace(clusters, server_states=tuple(states))
 
     def _collect_per_client_vectors(
         self, grid: NodeGrid, method: str, params: Parameters, clients: Ids, *arguments: Any

@@ -55,6 +55,7 @@ CASES: dict[str, dict[str, Any]] = {
     "coarse-memory": {"strategy": {"name": "fedvarp"}, "memory": {"dtype": "bfloat16"}},
     "lanes": {"strategy": {"name": "mifa"}, **LANES},
     "single-file": {"strategy": {"name": "fedstale"}, **SINGLE},
+    "cluster-preset": {"strategy": {"name": "clustered", "preset": "yeganeh2022", "after": 2, "distance": 0.5}},
     "large-model": {"strategy": {"name": "fedstale"}, **LARGE},
     "server-adam": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "adam"}}},
     "server-lamb": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "lamb"}, "server_lr": 0.1}},

@@ -25,7 +25,7 @@ class TracksExplicitKeys:
     _stored_behaviors: Behaviors | None = None
     """Those of the stored run that wrote the keys, if they differ from a new run's."""
 
-    def __new__(cls, **options: Any) -> Self:
+    def __new__(cls, *_: Any, **options: Any) -> Self:
         """Create the config and record the names of the keyword arguments. `__init__` sets their values."""
         config = super().__new__(cls)
         object.__setattr__(config, "_explicit_keys", frozenset(options))

@@ -18,6 +18,7 @@ from fedsim.participation.partial_work import PartialWork
 from fedsim.participation.selector import Selection, get_adaptive_selector
 from fedsim.participation.simulator import ParticipationSimulator
 from fedsim.scenario import Scenario
+from fedsim.strategies.clusters.clustered import get_clients_per_cluster
 
 
 def build_environment_info(
@@ -54,6 +55,7 @@ def create_simulator(
 ) -> ParticipationSimulator:
     """Create the simulator of synchronous rounds, in which the clients compute `gradients` (N,) each."""
     faults = scenario.faults
+    selects_by_cluster = get_clients_per_cluster(scenario.strategy) is not None
     return ParticipationSimulator(
         process,
         clock,
@@ -61,6 +63,6 @@ def create_simulator(
         account,
         None if faults is None else partial(faults.find_lost_replies, scenario.seed),
         availability=availability,
-        is_adaptive=get_adaptive_selector(scenario.participation) is not None,
+        is_adaptive=selects_by_cluster or get_adaptive_selector(scenario.participation) is not None,
         partial_work=partial_work,
     )

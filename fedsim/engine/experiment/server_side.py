@@ -23,9 +23,11 @@ from fedsim.scenario import Scenario
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
 from fedsim.server.buffered import BufferedStrategy
+from fedsim.server.cluster_cohorts import select_per_cluster
 from fedsim.server.model import ServerModel
 from fedsim.server.steps import AggregationStep
 from fedsim.server.strategy import RuleStrategy
+from fedsim.strategies.clusters.clustered import get_clients_per_cluster
 from fedsim.strategies.lr_rescaling import Rates
 from fedsim.strategies.stock import StockFlowerStrategy
 
@@ -117,6 +119,7 @@ def create_strategy(
         sketch = RandomProjection(scenario.seed, trainer.layout.size)
         from fedsim.server.client_clusters import ClusteredFLStrategy
 
+        per_cluster = get_clients_per_cluster(config)
         return ClusteredFLStrategy(
             config,
             population,
@@ -126,6 +129,9 @@ def create_strategy(
             create_initial_model=trainer.create_initial_model,
             projection=sketch,
             compute_losses=trainer.compute_losses,
+            num_parameters=trainer.layout.size,
+            averages_buffers=scenario.model.buffer_mode == "average",
+            select=partial(select_per_cluster, environment, per_cluster, scenario.seed) if per_cluster else None,
         )
     if isinstance(environment, AsyncParticipationSimulator):
         return BufferedStrategy(rule, population, participation, cursor=environment.cursor, **create.keywords)

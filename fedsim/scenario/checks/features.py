@@ -413,6 +413,12 @@ CLIENT_FEATURES = (
         checks_compared=False,
     ),
     Feature(
+        "`model.buffers: reset`",
+        lambda model: read_model_traits(model).buffers == "reset",
+        ("model", "buffers"),
+        needs=("server_model",),
+    ),
+    Feature(
         "personalization",
         lambda personal: personal is not None,
         PERSONAL,

@@ -52,6 +52,7 @@ STRATEGIES = {
         f"clustered-{inner}": strategy("clustered", after=2, clusters=2, inner={"name": inner})
         for inner in ("fedvarp", "scaffold", "fedawe")
     },
+    "clustered-members": strategy("clustered", after=2, clusters=2, cluster_start="members", cluster_by="state"),
     "ifca": strategy("ifca", clusters=2),
     "ifca-mifa": strategy("ifca", clusters=2, inner={"name": "mifa"}),
     "prototypes": strategy(plugin("pipeline.py:Prototypes"), "uploads"),

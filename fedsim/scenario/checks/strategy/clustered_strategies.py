@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from fedsim.core import Strategy
+from fedsim.compat.name_clashes import read_option
+from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.needs import has_server
+from fedsim.core.personalization import PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.traits import DataConfig
+from fedsim.models.config import Model
+from fedsim.participation import Participation
+from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.strategies.clusters.clustered import Clustered, get_clients_per_cluster
 
 if TYPE_CHECKING:
     from fedsim.models.point import Point
@@ -30,6 +36,34 @@ def check_per_cluster_aggregation_rules(
         if isinstance(strategy, ClusteredStrategy):
             for path, message in check({**others, "strategy": strategy.inner}):
                 yield (*prefix, "inner", *path[1:]) if path[0] == "strategy" else path, message
+
+
+@register_check("strategy.clients_per_cluster", for_each_strategy=True)
+def check_selection_per_cluster(
+    strategy: Strategy, participation: Participation, devices: Devices | None
+) -> ProblemIterator:
+    """Reject a second way to select clients, and a rule that needs their probabilities."""
+    if get_clients_per_cluster(strategy) is None:
+        return
+    key = "strategy", "clients_per_cluster"
+    if participation.select is not None:
+        yield key, "selects the clients, and so does participation.select; set one of them to null"
+    if devices is not None and devices.invite > 1:
+        yield key, "invites a fixed number of clients from each cluster; set it to null, or remove devices.invite"
+    if strategy.rule is not None and strategy.rule.needs_probabilities():
+        yield key, "changes the probabilities that the inner rule needs; set inner.probabilities to `estimated`"
+
+
+@register_check("strategy.clustering_epochs", for_each_strategy=True)
+def check_clustering_epochs(
+    strategy: Strategy, client: LocalTrainingConfig, model: Model, personal: PersonalMethod | None
+) -> ProblemIterator:
+    """Only fedsim's plain local training can take another number of epochs."""
+    if not isinstance(strategy, Clustered) or read_option(strategy, "clustering_epochs") is None:
+        return
+    if not client.uses_built_in_training or personal is not None or model.private_tensor_patterns:
+        text = "cannot change the epochs of client.work, client.app or personalization; set it to null"
+        yield ("strategy", "clustering_epochs"), text
 
 
 @register_check("model.has_per_node_init")
