@@ -222,7 +222,7 @@ def test_axes_show_whole_rounds_and_units() -> None:
     one = compute_confidence_band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
     axes = Figure().add_subplot()
     draw_chart(axes, MetricSubplot("clients that came", {"a": one}, "cohort_size"), {"a": 0})
-    assert axes.get_ylabel() == "clients"
+    assert axes.get_ylabel() == "cohort (clients)"
     assert all(tick == int(tick) for tick in (*axes.get_xticks(), *axes.get_yticks()))
 
 

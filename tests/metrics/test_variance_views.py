@@ -83,6 +83,18 @@ def test_a_server_optimizer_leaves_the_variance_unranked(tmp_path):
     assert "**" not in fedsim.table(comparison.folder, metric=NAME, format="markdown")
 
 
+@pytest.mark.usefixtures("quick_studies")
+def test_the_variance_is_ranked_only_between_methods_with_equal_rates(tmp_path):
+    def is_ranked(methods, **options):
+        study = fedsim.compare(SCENARIO, methods, seeds=2, parallel=1, out=tmp_path / "study", rounds=4, **options)
+        return bool(fedsim.table(study, metric=NAME).xs("best", axis=1, level="statistic").any(axis=None))
+
+    assert is_ranked(["fedavg", "fedvarp"])
+    assert is_ranked(["fedavg", "fedvarp"], across={"client.lr": [0.01, 0.1]})
+    assert not is_ranked(["fedavg", "fedvarp:client.lr=0.01"])
+    assert not is_ranked(["fedavg", "fedvarp:server_lr=2"])
+
+
 @pytest.mark.parametrize(("metric", "title"), [(NAME, "sampling variance"), ("test_loss", "test loss")])
 def test_a_mean_reads_the_same_in_every_view(comparison, store, metric, title):
     mean = find_table(comparison, title).rows[1][1].partition(" ± ")[0]

@@ -107,7 +107,7 @@ def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], sc
         _write_above(axes, text, panel.target, 3, color="#6A6A6A", fontsize="small", bbox=ground)
     if log_floor:
         _set_log_y_axis(axes, panel)
-    axes.set(xlabel=panel.x_label, ylabel=panel.unit)
+    axes.set(xlabel=panel.x_label, ylabel=fill(escape_control_characters(panel.y_label), 36))
     if get_metric_or_placeholder(panel.metric).is_count and not log_floor:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7, steps=[1, 2, 5, 10]))

@@ -134,7 +134,7 @@ def render_line_chart_html(panel: MetricSubplot, labels: Mapping[str, int]) -> s
         shapes.append(f'<line class="target" x1="0" x2="1000" y1="{target_y:.1f}" y2="{target_y:.1f}"/>')
     limits = f"{x.low!r} {x.high!r} {y.low!r} {y.high!r} {'log' if y.log else 'linear'}"
     ticks = _render_ticks(y, "y", "bottom") + _render_ticks(x, "x", "left")
-    unit = f"<p class='unit'>{escape(panel.unit)}</p>" if panel.unit else ""
+    unit = f"<p class='unit'>{escape(panel.y_label)}</p>" if panel.unit else ""
     body = (
         f'<div class="plot" data-ends="{limits}" data-over="{escape(panel.x_label)}">'
         f"{_render_grid_lines(y)}"

@@ -44,10 +44,25 @@ def escape_latex(text: str) -> str:
     return "{}" + escaped if escaped.startswith(("[", "*")) else escaped
 
 
-def render_latex(*tables: Table) -> str:
-    """Return a `tabular` for each table, after comments that give the facts for a caption."""
+def render_latex(*tables: Table, caption: bool = False) -> str:
+    """Return a `tabular` for each table, after comments that give the facts for a caption.
+
+    With `caption`, the first table's title and notes are also typeset below the last. They are no numbered caption,
+    because the document that inputs the file may have its own, and may have no float.
+    """
     parts = ["\n".join(_write_table(table)) for table in tables]
-    return parts[0] if len(parts) == 1 else "\\par\\medskip\n".join(f"\\noindent\n{part}" for part in parts)
+    text = parts[0] if len(parts) == 1 else "\\par\\medskip\n".join(f"\\noindent\n{part}" for part in parts)
+    return text + _write_caption(tables[0]) if caption and tables else text
+
+
+def _write_caption(table: Table) -> str:
+    notes = (note if note.endswith(".") else f"{note}." for note in (table.title, *table.notes) if note)
+    # A backtick would become an opening quotation mark.
+    sentences = [escape_latex(note.replace("`", "")) for note in notes]
+    # pdflatex stops at a character that it does not know. A document that can print the rows knows theirs.
+    known = {*str(table.rows)}
+    body = re.sub(r"[^\x00-\xff]", lambda found: found[0] if found[0] in known else "?", "\n".join(sentences))
+    return f"\\par\\smallskip\\noindent\\parbox{{\\linewidth}}{{\\footnotesize\\raggedright\n{body}}}\\par\n"
 
 
 def _write_table(table: Table) -> Iterator[str]:

@@ -210,6 +210,18 @@ class RecordedRun:
         own = {"name": self.row.name, "seed": str(self.seed)}
         return {**own, **self._parsed[0], **own}
 
+    @cached_property
+    def rates(self) -> tuple[str, ...]:
+        """The client's and the server's learning rate as text, or nothing if they are unknown."""
+        known = self._parsed[0]
+        if "client.lr" not in known and self.entry and self.entry.preparation and self.entry.preparation.trials:
+            # A card's record has no settings.
+            known = dict(re.findall(r"([\w.]+)=([^,]+)", self.entry.preparation.trials[0]["values"]))
+        if "client.lr" not in known:
+            return ()
+        rates = (known["client.lr"], known.get("strategy.server_lr", "1"))
+        return tuple(f"{float(rate):g}" if re.fullmatch(r"\d+\.?\d*(e-?\d+)?", rate) else rate for rate in rates)
+
     @property
     def signature(self) -> frozenset[tuple[str, str]]:
         """The settings that repeats of one experiment share."""
@@ -630,7 +642,24 @@ class RunSet:
         declaration = self.catalog.define(metric)
         if is_estimate(declaration):
             declaration = define_for_runs(declaration, (run.row for run in self.runs))
+        if self.is_variance_at_unequal_rates(metric):
+            declaration = replace(declaration, better=None)
         return self.mark_if_unreliable(metric, declaration)
+
+    def is_variance_at_unequal_rates(self, metric: str) -> bool:
+        """Return whether a metric is a variance of updates, which grows with the rates, and the methods' differ."""
+        is_probed = metric.startswith("probe_variance") and get_probed_rule(metric) is not None
+        return (is_probed or is_estimate(self.catalog.define(metric))) and self._do_rates_differ
+
+    @cached_property
+    def _do_rates_differ(self) -> bool:
+        by_setting: dict[tuple[str, ...], dict[str, set[tuple[str, ...]]]] = {}
+        for run in self.runs:
+            is_replaced = run.entry is not None and not run.entry.is_current
+            if run.rates and not is_replaced:
+                setting = tuple(run.entry.setting.values()) if run.entry else ()
+                by_setting.setdefault(setting, {}).setdefault(run.name_method(), set()).add(run.rates)
+        return any(len({*map(frozenset, methods.values())}) > 1 for methods in by_setting.values())
 
     def mark_if_unreliable(self, name: str, metric: Metric) -> Metric:
         """Mark a metric's title if the probe stands in, or if a run has a doubt."""

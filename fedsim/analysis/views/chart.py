@@ -66,6 +66,12 @@ class MetricSubplot:
         return "%" if self.in_percent else format_unit(self.metric)
 
     @property
+    def y_label(self) -> str:
+        """The metric's name with its unit, for a chart whose title says the rest."""
+        name = self.quantity or get_display_name(self.metric)
+        return f"{name} ({self.unit})" if self.unit else name
+
+    @property
     def positive_y_range(self) -> tuple[float, float]:
         """The lowest and the highest positive y value of the plotted curves, or (0, 0) if no value is positive."""
         means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.curves.values())])
