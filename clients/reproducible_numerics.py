@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import os
 import platform
 import sys
 from collections.abc import Iterator, Mapping
@@ -14,13 +12,9 @@ from typing import Any
 
 from threadpoolctl import ThreadpoolController
 
-from fedsim.environment_variables import IMPORT_TIME_VARIABLES, set_import_time_variables
+from fedsim.clients import mkl
+from fedsim.environment_variables import set_import_time_variables
 from fedsim.system.process_resources import get_processor_name, make_allocator_keep_freed_memory
-
-MKL_BRANCH_NAMES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}
-"""The MKL_CBWR value for each of MKL's branch codes (mkl_types.h). With `off`, MKL picks a code path for each call."""
-
-log = logging.getLogger(__name__)
 
 _Flag = tuple[Any, str, bool | str]
 """An object in `torch.backends`, the name of one of its attributes, and a value."""
@@ -39,34 +33,27 @@ def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
 
     Return a dict that describes the machine and these settings (its fingerprint).
     """
-    # Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
-    # branch: AVX2, or COMPATIBLE if the processor lacks it. MKL reads this variable once, at its first call, so `import
-    # fedsim` already sets it. If MKL was used before that, the result reports the branch in use.
     # With several threads, sums would depend on the number of cores. A deterministic GPU also uses a fixed cuBLAS
     # workspace and full float32 products (no TF32). Operands must also always have the same alignment. The kernels
     # therefore copy their inputs into PyTorch's own allocations, which are aligned to 64 bytes.
     # Keeping freed memory for the next training step does not affect results.
     make_allocator_keep_freed_memory()
     set_import_time_variables()  # Set these again, in case the environment was cleared after the import.
-    os.environ["MKL_CBWR"] = IMPORT_TIME_VARIABLES["MKL_CBWR"]
     import torch
 
-    capability = torch.backends.cpu.get_cpu_capability()
-    if capability not in ("AVX2", "AVX512"):
-        os.environ["MKL_CBWR"] = "COMPATIBLE"
+    branch = mkl.fix_branch()
     torch.set_num_threads(1)
     # This matters only for long vectors; short ones use one thread anyway.
     _get_threadpool_controller(len(sys.modules)).limit(limits=1, user_api="blas")
     if torch.device(device).type == "cuda":
         configure_gpu(deterministic=_deterministic)
     has_mkl = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
-    mkl = {"mkl_cbwr": _detect_mkl_instruction_set(os.environ["MKL_CBWR"])} if has_mkl else {}
     return {
         "torch": torch.__version__,
         "machine": platform.machine(),
         "processor": get_processor_name(),
-        "cpu_capability": capability,
-        **mkl,
+        "cpu_capability": torch.backends.cpu.get_cpu_capability(),
+        **({"mkl_cbwr": str(branch)} if has_mkl else {}),
         "threads": torch.get_num_threads(),
         "device": torch.cuda.get_device_name(device) if torch.device(device).type == "cuda" else "cpu",
     }
@@ -80,6 +67,9 @@ def update_fingerprint(stored: Mapping[str, str], now: Mapping[str, str]) -> dic
     updated = dict(stored)
     if "mkl_cbwr" not in now:
         updated.pop("mkl_cbwr", None)
+    elif stored.get("processor") == now["processor"] and mkl.uses_branch(stored.get("mkl_cbwr", "")):
+        # AUTO and the name of the widest branch are the same code.
+        updated["mkl_cbwr"] = now["mkl_cbwr"]
     if stored.get("processor") == "arm" and now["processor"].startswith("Apple"):
         updated["processor"] = now["processor"]
     return updated
@@ -91,28 +81,6 @@ def create_background_thread(name: str) -> ThreadPoolExecutor:
 
     # MKL's limit holds for each thread separately. PyTorch applies it to a new thread when that first asks for it.
     return ThreadPoolExecutor(1, name, initializer=torch.get_num_threads)
-
-
-@lru_cache(maxsize=1)
-def _detect_mkl_instruction_set(wanted: str) -> str:
-    """Return the instruction set (MKL_CBWR branch) that Intel MKL uses, and warn once if it differs from `wanted`."""
-    from fedsim.models.modules.torch_private import read_mkl_branch
-
-    number = read_mkl_branch()
-    if number is None:
-        return wanted
-    actual = MKL_BRANCH_NAMES.get(number, str(number))
-    # AUTO means that the processor lacks the branch, which is the same in every process.
-    if actual not in (wanted, "AUTO"):
-        log.warning(
-            "results may not be bitwise reproducible, because Intel MKL was used before fedsim could choose its "
-            "instruction set (MKL uses %s instead of %s); put "
-            "`import fedsim` before the first computation, or start Python with MKL_CBWR=%s",
-            actual,
-            wanted,
-            wanted,
-        )
-    return actual
 
 
 @lru_cache(maxsize=1)

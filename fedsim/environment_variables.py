@@ -19,7 +19,9 @@ With one thread, results do not depend on the number of cores, and forking is sa
 """
 
 IMPORT_TIME_VARIABLES = {
-    "MKL_CBWR": "AVX2",  # Read at MKL's first call, which can be in the constructor of a user's model.
+    # Read at MKL's first call, which can be in the constructor of a user's model. AUTO is the widest code that repeats
+    # on a processor. Users do not write this long form of it, so a child process can tell it from their choice.
+    "MKL_CBWR": "BRANCH=AUTO",
     "VECLIB_MAXIMUM_THREADS": "1",  # Read by Accelerate, Apple's BLAS, which threadpoolctl cannot limit later.
     "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # Read at the first matrix product on a GPU.
     "TORCH_DISABLE_NATIVE_JIT": "1",  # Read when PyTorch is imported. Its Triton kernels need a C compiler.
@@ -36,3 +38,6 @@ def set_import_time_variables() -> None:
     """
     for name, value in IMPORT_TIME_VARIABLES.items():
         os.environ.setdefault(name, value)
+    # An empty value would make MKL's results depend on the operands' alignment.
+    if not os.environ["MKL_CBWR"]:
+        os.environ["MKL_CBWR"] = IMPORT_TIME_VARIABLES["MKL_CBWR"]

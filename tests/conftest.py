@@ -16,6 +16,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from fedsim.backends.ray.session import LOCAL_ENVIRONMENT
+from fedsim.clients import mkl
 from fedsim.system.garbage_collection import raise_gc_threshold
 from tests import collecting, declared
 from tests.brief import Brief
@@ -131,7 +132,15 @@ def cluster() -> Iterator[str]:
 def studies_use_the_shared_fork_server() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("fedsim.study.execution.forking.ForkServer", get_shared_server)
+        patch.setattr("fedsim.engine.run.mkl_worker.ForkServer", get_shared_server)
         yield
+
+
+@pytest.fixture(autouse=True)
+def default_mkl_branch() -> None:
+    """Keep a command that is called in this process from giving all later tests the branch of MKL of a stored run."""
+    if "torch" in sys.modules:
+        mkl.fix_branch()
 
 
 @pytest.fixture

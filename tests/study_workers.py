@@ -5,13 +5,14 @@ import os
 import psutil
 
 from benchmarks.victims import until
+from fedsim.backends.processes import child_process
 from fedsim.study.execution import forking
 
 
 def study_workers() -> list[psutil.Process]:
     server = forking._servers.get(os.getpid())
     children = [] if server is None else psutil.Process(server.pid).children()
-    return [child for child in children if server.targets[child.pid].startswith(forking.__name__)]
+    return [child for child in children if server.targets[child.pid].startswith(child_process.__name__)]
 
 
 def kill_study_workers() -> None:

@@ -113,6 +113,8 @@ class NodeGrid(FlowerGridWithFixedNodes):
 
     has_local_nodes: ClassVar[bool] = False
     """Whether the nodes are fedsim's own, so that tasks and replies need no Flower messages."""
+    mkl_branch: str | None = None
+    """The hosts' branch of MKL. None stands for this process's."""
     num_hosts = 0
     """The number of hosts that `call_hosts` can reach."""
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.backends.host_checks import require_library
-from fedsim.clients import reproducible_numerics
+from fedsim.clients import mkl, reproducible_numerics
 from fedsim.clients.asynchronous_node import BufferedAsyncNode
 from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.device_arrays import CPU, TrainingDevice
@@ -68,6 +68,7 @@ class HostSettings:
     evaluation_batch : the number of examples in an evaluation batch.
     personal : the personalization method.
     library : the build of the native library that a host on a CPU must have, if it trains with it.
+    mkl_branch : the branch of MKL that all hosts use. None lets each take its own.
     """
 
     model: Any
@@ -89,6 +90,7 @@ class HostSettings:
     personal: PersonalMethod | None = None
     client_weights: Vector | None = None
     library: str | None = None
+    mkl_branch: str | None = None
 
     @property
     def is_portable(self) -> bool:
@@ -105,6 +107,7 @@ class Host:
 
     def __init__(self, plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> None:
         # MKL fixes its code path at the first matrix product, so this must come first.
+        mkl.fix_branch(plan.mkl_branch)
         reproducible_numerics.set_reproducible_numerics()
         if plan.device == "cpu":
             require_library(plan.library, f"a host on {platform.node()}")

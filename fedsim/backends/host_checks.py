@@ -1,4 +1,4 @@
-"""Check that a run's hosts round alike: they need its native library, and should have the same hardware."""
+"""Check that a run's hosts round alike: in their native library, their branch of MKL and their hardware."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import cache
 
 import torch
 
-from fedsim.clients import gpu
+from fedsim.clients import gpu, mkl
 from fedsim.clients.kernels.native import build, library
 from fedsim.core import ScenarioError
 from fedsim.system.process_resources import get_processor_name
@@ -86,3 +86,50 @@ class HardwareCheck:
         if self.is_portable and hardware.get("library") == "portable":
             text = f"{host} trains with a portable build of the native library, which is far slower"
             self.notice(f"{text}; run `{library.BUILD_COMMAND}` there, or set client.kernel: torch", kind="kernel")
+
+
+@dataclass
+class MklAgreement:
+    """Finds the branch of MKL that a run's first hosts all have, and warns of hosts that lack the run's.
+
+    `branch` is the one that the hosts are asked for. Until it is known, each reports its own.
+    """
+
+    notice: Callable[..., None]
+    branch: str | None
+    reported: dict[str, str] = field(default_factory=dict)
+
+    def add(self, host: str, branch: str | None) -> None:
+        """Record the branch of a host that has started."""
+        if branch is None:
+            return
+        is_known = branch in self.reported.values()
+        self.reported[host] = branch
+        if self.branch not in (None, branch) and not is_known:
+            self.notice(
+                f"{host} uses MKL's branch {branch} instead of the run's {self.branch}, so rounding may depend on "
+                "where a client trains; start runs with an MKL_CBWR that all machines have",
+                kind="hardware",
+            )
+
+    def settle(self) -> list[str]:
+        """Choose the run's branch unless it has one, and return the hosts that must change theirs."""
+        own = {host: branch for host, branch in self.reported.items() if branch != mkl.OFF}
+        if self.branch is not None or not own:
+            return []
+        self.branch = mkl.choose_common_branch([*own.values()])
+        changing = [host for host, branch in own.items() if branch != self.branch]
+        if changing:
+            self.reported |= dict.fromkeys(changing, self.branch)
+            self.notice(
+                f"all hosts use MKL's branch {self.branch}, the widest that all have, although {changing[0]} has the "
+                f"faster {own[changing[0]]}; with MKL_CBWR=AUTO, each uses its own and may round differently",
+                kind="hardware",
+            )
+        return changing
+
+    @property
+    def branch_in_use(self) -> str | None:
+        """The run's branch, unless all hosts have the same other one."""
+        branches = set(self.reported.values())
+        return branches.pop() if len(branches) == 1 else self.branch

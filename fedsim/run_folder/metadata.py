@@ -20,6 +20,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
 from fedsim.scenario.serialization import hide_store_password
 from fedsim.system.files import atomic_write
@@ -48,6 +49,7 @@ def write_run_metadata(
     frozen: FrozenWeightsHash | None = None,
     kernel: str | None = None,
     library: str | None = None,
+    mkl: MklBranches | None = None,
 ) -> None:
     """Write a run's metadata file (.run.json), which `fedsim resume` reads.
 
@@ -58,6 +60,7 @@ def write_run_metadata(
     home : if the run executes on another machine, the path to which its folder will be copied.
     kernel : the name of the implementation of local training that the run uses on a CPU.
     library : the version of the native library, if that is the kernel.
+    mkl : the run's branches of MKL.
     """
     first_format = RUN_FORMAT.version
     kernel_rules = KERNEL_RULES
@@ -76,6 +79,7 @@ def write_run_metadata(
         "cpu_kernel": kernel,
         "native_library": library,
         "kernel_rules": kernel_rules,
+        METADATA_KEY: asdict(mkl or MklBranches()),
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
     }

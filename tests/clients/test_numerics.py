@@ -13,6 +13,7 @@ import pytest
 import torch
 from threadpoolctl import threadpool_info, threadpool_limits
 
+from fedsim.clients import mkl
 from fedsim.clients.kernels.data_loading import PerClientScratchMatrix, copy_to_tensor
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 
@@ -22,9 +23,8 @@ CPU = torch.device("cpu")
 def test_numerics_use_one_thread_and_one_mkl_branch() -> None:
     found = set_reproducible_numerics()
     assert torch.get_num_threads() == found["threads"] == 1
-    assert os.environ["MKL_CBWR"] in ("AVX2", "COMPATIBLE")
-    # MKL has the AVX2 branch only on Intel processors.
-    assert found.get("mkl_cbwr") in ((os.environ["MKL_CBWR"], "AUTO") if torch.backends.mkl.is_available() else (None,))
+    assert found.get("mkl_cbwr") == mkl.fix_branch() != mkl.OFF
+    assert ("mkl_cbwr" in found) == torch.backends.mkl.is_available()
     assert found["torch"] == torch.__version__
     assert found["device"] == "cpu"
 

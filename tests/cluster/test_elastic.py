@@ -196,7 +196,7 @@ def start_slowly(lab):
         def report_startup(self): ...
 
     with lab.connect():
-        plan, notice = SimpleNamespace(is_portable=False), lambda *_, **__: None
+        plan, notice = SimpleNamespace(is_portable=False, mkl_branch=None), lambda *_, **__: None
         reserved = cluster.reserve_hosts([{"CPU": 1, "one": 1}], [], 300, notice)
         with pytest.raises(CapacityError) as caught:
             RayActorPool(SlowActor, plan, None, [[0]], reserved, optional=(), capacity_s=0.5, notice=notice)

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from fedsim.clients import mkl
 from tests.compat.freeze import RELEASES
+from tests.compat.lasting_worker import get_lasting_worker
 
 
 @cache
@@ -21,6 +23,9 @@ def read_archive(release: str) -> bytes:
 @pytest.fixture
 def unpack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], Path]:
     """Return a function that unpacks the project of a release and makes it the working folder."""
+
+    mkl.fix_branch()  # Even if no test has imported PyTorch yet; see `default_mkl_branch`.
+    monkeypatch.setattr("fedsim.engine.run.mkl_worker.ChildProcess", get_lasting_worker)
 
     def unpacked(release: str) -> Path:
         # Python's tarfile takes longer than most of these tests.

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pandas as pd
@@ -21,6 +22,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.frames import read_rounds_csv
+from fedsim.clients import mkl
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core.errors import InputsChangedError
 from fedsim.metrics import METRICS
@@ -28,6 +30,7 @@ from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.study.inspection.verify import verify
 from tests.compat.freeze import RELEASES, list_releases
 from tests.compat.write_files import MORE_ROUNDS, ROUNDS, RUNS, fingerprint
+from tests.fork_servers import call_in_process
 
 pytestmark = pytest.mark.slow
 
@@ -57,15 +60,28 @@ STORED = [
     for name in stored_names(release)
     if name not in CORRECTED
 ]
-this_machine = cache(fingerprint)
+
+
+def write_fingerprint(branch: str, file: Path) -> int:
+    mkl.fix_branch(branch)
+    file.write_text(fingerprint())
+    return 0
+
+
+@cache
+def compute_fingerprint(branch: str) -> str:
+    with TemporaryDirectory() as folder:
+        assert call_in_process(write_fingerprint, branch, Path(folder, "fingerprint")) == 0
+        return Path(folder, "fingerprint").read_text()
 
 
 def is_bitwise(name: str) -> bool:
+    """Decide by the machine alone. If fedsim chose the wrong branch of MKL, the comparison must fail."""
     # Processors of one name may differ in their vectors, and the fingerprint's few operations need not show that.
-    stored, here = json.loads(Path("runs/exact/summary.json").read_text())["machine"], set_reproducible_numerics()
-    has_same_code = all(stored[key] == here.get(key) for key in ("cpu_capability", "mkl_cbwr"))
+    stored = json.loads(Path("runs/exact/summary.json").read_text())["machine"]
+    has_same_vectors = stored["cpu_capability"] == set_reproducible_numerics()["cpu_capability"]
     fingerprint = json.loads(Path("machine.json").read_text())["fingerprint"]
-    return name in EXACT or (has_same_code and fingerprint == this_machine())
+    return name in EXACT or (has_same_vectors and fingerprint == compute_fingerprint(stored["mkl_cbwr"]))
 
 
 def assert_verifies(name: str, **options: int) -> None:
@@ -89,6 +105,9 @@ def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
     run = fedsim.resume(folder, rounds=MORE_ROUNDS)
 
     assert (run.status, run.summary["scenario_hash"]) == ("completed", before["scenario_hash"])
+    branch = before["machine"]["mkl_cbwr"]
+    if branch != mkl.AUTO and mkl.has_branch(branch):
+        assert run.summary["machine"]["mkl_cbwr"] == branch
     expected, found = read_rounds_csv(f"expected/{name}"), read_rounds_csv(folder)
     assert found["round_s"].tolist()[:ROUNDS] == times
     assert set(expected.columns) <= set(found.columns)
@@ -100,6 +119,16 @@ def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
         for key in params:
             np.testing.assert_allclose(resumed[key], params[key], tolerance, tolerance, err_msg=key)
     assert_verifies(name)  # From the checkpoint of the release to one of this version.
+
+
+def test_the_machine_that_wrote_a_release_compares_bits(unpack: Unpack) -> None:
+    unpack("0.10")
+    summary = json.loads(Path("runs/exact/summary.json").read_text())
+    stored, here = summary["machine"], set_reproducible_numerics()
+    is_same = all(stored[key] == here[key] for key in ("torch", "processor", "cpu_capability"))
+    if not (is_same and summary["versions"]["numpy"] == np.__version__ and mkl.has_branch(stored["mkl_cbwr"])):
+        pytest.skip("another machine wrote this release")
+    assert is_bitwise("any run")
 
 
 @pytest.mark.parametrize("release", VERSIONS)

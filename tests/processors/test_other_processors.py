@@ -46,9 +46,10 @@ def pretend_other_vendor(folder):
     """Answer MKL's question for the vendor from a preloaded library: Intel, or on an Intel processor, another one."""
     is_intel = set_reproducible_numerics()["mkl_cbwr"] != "AUTO"
     source = "".join(f"int mkl_serv_intel_cpu{end}(void) {{ return {int(not is_intel)}; }}" for end in ("", "_true"))
+    widest = set_reproducible_numerics()["cpu_capability"]
     command = [*find_compiler(), "-shared", "-fPIC", "-xc", "-", "-o", folder / "vendor.so"]
     subprocess.run(command, input=source, text=True, check=True)
-    return {"LD_PRELOAD": str(folder / "vendor.so")}, {"mkl_cbwr": "AUTO" if is_intel else "AVX2"}
+    return {"LD_PRELOAD": str(folder / "vendor.so")}, {"mkl_cbwr": "AUTO" if is_intel else widest}
 
 
 def turn_vectors_off(folder):
@@ -61,7 +62,7 @@ PROGRAM = """
 import sys, pytest
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 machine = set_reproducible_numerics()
-assert {expected!r}.items() <= machine.items(), machine
+assert all(machine[key].startswith(value) for key, value in {expected!r}.items()), machine
 sys.exit(pytest.main(["-q", "-n0", "-p", "no:cacheprovider", "--tb=short", *sys.argv[1:]]))
 """
 

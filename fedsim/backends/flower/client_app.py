@@ -19,6 +19,7 @@ from fedsim.backends import flower_arrays, flower_records
 from fedsim.backends.flower import publications
 from fedsim.backends.host import Host
 from fedsim.backends.host_checks import NativeLibraryError, describe_hardware, require_library
+from fedsim.clients import mkl
 from fedsim.clients.gossip.node import GossipNode
 from fedsim.clients.node import Node
 from fedsim.clients.queries import QUERIES, call_node
@@ -28,6 +29,7 @@ from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 NODE_RECORD = "node"
 TIMING_RECORD = "timing"
 PARTITION_QUERY = "where"
+MKL_BRANCH = "mkl_branch"
 NO_PARTITION = -1
 QUERY_METHODS = ("sum_stored_vectors", "read_stored_columns", "read_models", "get_lane_size", "discard_round", *QUERIES)
 """What the server may ask a node, besides checkpoints."""
@@ -60,11 +62,14 @@ class NodeClientApp(ClientApp):
         if flower_records.ACTION_RECORD in content:
             action, values, _ = flower_records.decode_node_command(content)
             if action == PARTITION_QUERY:
-                description = self._describe_node(context, values.get("library"))
+                branch = mkl.fix_host_branch(values.get(MKL_BRANCH))
+                description = self._describe_node(context, values.get("library")) | {MKL_BRANCH: branch}
                 return Message(flower_records.encode_node_command(PARTITION_QUERY, description), reply_to=message)
         # The grid adds this record for routing, so remove it before the node sees the message.
         routing = content.config_records.pop(NODE_RECORD)
         index = int(str(routing["index"]))
+        if MKL_BRANCH in routing:
+            mkl.fix_branch(str(routing[MKL_BRANCH]))
         host = self.get_host(context)
         if routing.get("library"):
             require_library(str(routing["library"]), "this SuperNode")

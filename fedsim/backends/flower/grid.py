@@ -16,11 +16,11 @@ from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from fedsim.backends import flower_records
-from fedsim.backends.flower.client_app import NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
+from fedsim.backends.flower.client_app import MKL_BRANCH, NODE_RECORD, PARTITION_QUERY, TIMING_RECORD
 from fedsim.backends.flower.publications import attach_publications, detach_publications, select_publications
 from fedsim.backends.grid import HostLostError, NodeGrid, NoticeCallback
 from fedsim.backends.host import HostSettings, PublishedModels
-from fedsim.backends.host_checks import HardwareCheck, NativeLibraryError
+from fedsim.backends.host_checks import HardwareCheck, MklAgreement, NativeLibraryError
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 from fedsim.flower_private import ErrorCode, TaskIdentity
@@ -55,6 +55,7 @@ class FlowerGrid(NodeGrid):
     check_alive : a callback that raises an error if the process that runs the nodes has ended.
     inputs : the server's input files. Nodes that load their own data must have identical files.
     plan : the server's settings for hosts. Nodes that derive their own must train with the same library, or with none.
+    mkl_branch : the nodes' branch of MKL. By default, it is the widest that all have.
     """
 
     max_attempts = 3
@@ -70,6 +71,7 @@ class FlowerGrid(NodeGrid):
         training: str = "",
         inputs: Sequence[HashedInputFile] = (),
         plan: HostSettings | None = None,
+        mkl_branch: str | None = None,
     ) -> None:
         identity = TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id
         super().__init__(num_nodes, notice)
@@ -83,6 +85,7 @@ class FlowerGrid(NodeGrid):
         self._library = None if plan is None else plan.library
         self._routing = {} if plan is None else {"library": plan.library or ""}
         self._hardware = HardwareCheck(self.notice, plan is not None and plan.is_portable)
+        self._mkl = MklAgreement(self.notice, mkl_branch)
         self._in_flight: dict[str, _PendingNodeRequest] = {}
         self._waiting: deque[_PendingNodeRequest] = deque()
         self._num_partitions = num_nodes
@@ -90,6 +93,11 @@ class FlowerGrid(NodeGrid):
         self._published: PublishedModels = {}
         self._seen: set[int] = set()
         self._wait_for_nodes()
+        # Each message starts a new process on its SuperNode, which takes the branch from the message.
+        self._mkl.settle()
+        self.mkl_branch = self._mkl.branch_in_use
+        if self._mkl.branch is not None:
+            self._routing[MKL_BRANCH] = self._mkl.branch
 
     def _get_partition_id(self, node: int) -> int:
         """Return the partition id of the Flower SuperNode that runs a given node (group of clients).
@@ -102,13 +110,14 @@ class FlowerGrid(NodeGrid):
         """Wait until all required SuperNodes are connected, and ask each new one for its partition id."""
         began = last_notice = time.monotonic()
         questions: dict[str, int] = {}
+        wanted = {"library": self._library, MKL_BRANCH: self._mkl.branch}
         while len(self._flower_ids) < self._num_partitions:
             self.check_alive()
             new = [n for n in sorted(self.flower_grid.get_node_ids()) if n not in self._seen]
             self._seen.update(new)
             for flower_id in new:
                 question = Message(
-                    flower_records.encode_node_command(PARTITION_QUERY, {"library": self._library}),
+                    flower_records.encode_node_command(PARTITION_QUERY, wanted),
                     dst_node_id=flower_id,
                     message_type=MessageType.QUERY,
                 )
@@ -156,6 +165,7 @@ class FlowerGrid(NodeGrid):
             raise NativeLibraryError(fields.get("library_problem", outdated))
         if "hardware" in fields:
             self._hardware.add(where, fields["hardware"])
+        self._mkl.add(where, fields.get(MKL_BRANCH))
 
     def _check_input_files_match(self, part: int, files: Sequence[Sequence[Any]]) -> None:
         """Raise an error if a Flower SuperNode has read other input files, such as data files, than the server."""

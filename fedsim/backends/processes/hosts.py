@@ -212,8 +212,9 @@ class WorkerProcessPool:
         if not self._fork_server.is_alive:  # The fork server was killed, and its hosts with it.
             self._fork_server = self._own_fork_server = ForkServer()
         handle = WorkerProcessHandle(*self._fork_server.fork())
+        own_gpu = self.plan.gpus[host] if self.plan.gpus else None
         packed = self.packer.pickle_without_shared_memory_write(
-            (self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None)
+            (self._start, self.nodes_of[host], own_gpu, self.plan.mkl_branch)
         )
         # Regular calls are numbered from 1, so these numbers are free.
         for number, method, arguments in (

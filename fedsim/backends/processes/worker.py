@@ -21,7 +21,7 @@ from fedsim.backends.heartbeat import HEARTBEAT_S
 from fedsim.backends.host_worker import Worker as Worker
 from fedsim.backends.processes.transport import SharedMemoryPacker
 from fedsim.backends.shared_memory import SharedMemoryReader
-from fedsim.clients import gpu
+from fedsim.clients import gpu, mkl
 from fedsim.core import FedsimError
 from fedsim.system.signals import EXIT_CODES
 
@@ -45,7 +45,9 @@ def serve(connection: Connection, heartbeat_fd: int) -> None:
         try:
             arguments = packed.read(reader)  # Read-only views of the driver's memory, valid until its next call.
             if method == "open":
-                start, nodes, own_gpu = arguments
+                start, nodes, own_gpu, mkl_branch = arguments
+                # Reading the plan imports the plugins, which may compute.
+                mkl.fix_branch(mkl_branch)
                 if own_gpu is not None:  # CUDA reads this when it initializes, which the fork server never does
                     os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
                 # A separate reader keeps the data mapped for the whole run.

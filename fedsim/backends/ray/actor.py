@@ -19,6 +19,7 @@ from fedsim.backends.ray.heartbeats import send_heartbeats
 from fedsim.backends.ray.node_transfer import NodeTransfer
 from fedsim.backends.ray.transport import ObjectStorePacker
 from fedsim.backends.shared_memory import SharedArrayRef
+from fedsim.clients import mkl
 from fedsim.core import ClientData
 from fedsim.core.contracts import Ids
 from fedsim.system.process_resources import read_free_ram
@@ -42,20 +43,23 @@ class HostActor(Worker):
         except Exception as error:  # Ray would drop the type of an error in a constructor.
             self._failure = error
 
-    def report_startup(self) -> tuple[str, int, str, int, dict[str, str]]:
+    def report_startup(self) -> tuple[str, int, str, int, dict[str, str], str | None]:
         """Confirm that this Ray actor has started, or raise the error that prevented its start.
 
-        Return how the actor trains clients, its process id, Ray's id of its machine, the free RAM and the hardware.
+        Return how the actor trains clients, its process id, Ray's id of its machine, the free RAM, the hardware
+        and its branch of MKL.
         """
         if self._failure is not None:
             raise self._failure
+        plan = self.host.plan
         machine = ray.get_runtime_context().get_node_id()
         return (
             self.host.trainer.describe(),
             os.getpid(),
             machine,
             self._free_ram,
-            describe_hardware(self.host.plan.device),
+            describe_hardware(plan.device),
+            mkl.fix_host_branch(plan.mkl_branch) if plan.device == "cpu" else None,
         )
 
     def can_read_shared_memory(self, shared_ref: SharedArrayRef, expected: bytes) -> bool:

@@ -76,6 +76,7 @@ class RayGrid(WorkerPoolGrid):
             capacity_s=capacity_s,
             notice=self.notice,
         )
+        self.mkl_branch = self.hosts.mkl.branch_in_use
         try:
             self.hosts.check_object_stores(4 * self._size)
         except CapacityError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import signal
 import time
@@ -19,7 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, Place
 from fedsim.backends import worker_pool_grid
 from fedsim.backends.grid import NoticeCallback
 from fedsim.backends.heartbeat import WAIT_NOTICE_S
-from fedsim.backends.host_checks import HardwareCheck
+from fedsim.backends.host_checks import HardwareCheck, MklAgreement
 from fedsim.backends.processes.transport import PickledValueWithArrays, SharedMemoryPacker
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
@@ -111,6 +112,7 @@ class RayActorPool:
         """Each host's actor, or None if it has left."""
         self.training = ""
         self.hardware = HardwareCheck(notice, plan.is_portable)
+        self.mkl = MklAgreement(notice, plan.mkl_branch)
         try:
             self._versions = version_check.check_versions([reservation.needs for reservation in reservations])
             self._data = ray.put(attach_class_source_code(data))  # one copy per machine, shared by its hosts
@@ -119,9 +121,24 @@ class RayActorPool:
             for host in range(len(nodes_of)):
                 with suppress(HostLeftError):
                     self._wait_for_host_startup(host)
+            self._agree_on_mkl_branch()
         except BaseException:  # The next run of this Ray session needs the resources.
             self.close()
             raise
+
+    def _agree_on_mkl_branch(self) -> None:
+        """Start those hosts again that have a wider branch than others, because a process cannot change its own."""
+        changing = self.mkl.settle()
+        self.plan = dataclasses.replace(self.plan, mkl_branch=self.mkl.branch)
+        restarted = []
+        for host, actor in enumerate(self.actors):
+            if actor is not None and self.name(host) in changing:
+                with suppress(HostLeftError):
+                    self._restart(host)
+                    restarted.append(host)
+        for host in restarted:
+            with suppress(HostLeftError):
+                self._wait_for_host_startup(host)
 
     def name(self, host: int) -> str:
         """Return the name of a Ray actor for log messages, such as `host-1 (nodes 1, 3)`."""
@@ -347,7 +364,7 @@ class RayActorPool:
         FedsimError : it cannot start there.
         """
         try:
-            self.training, process, node, free, hardware = ray.get(self._startups[host], timeout=wait_s)
+            self.training, process, node, free, hardware, branch = ray.get(self._startups[host], timeout=wait_s)
             self._pid_and_node_id[host] = (process, node)
             self.machine_of[host] = node
             # The first host on a machine measures before the others have allocated anything.
@@ -355,6 +372,7 @@ class RayActorPool:
             self._check_software_versions(host, node)
             self._check_shared_memory_access(host, node)
             self.hardware.add(self.name(host), hardware)
+            self.mkl.add(self.name(host), branch)
             return True
         except GetTimeoutError:
             self._check_machine(host)

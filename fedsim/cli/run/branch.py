@@ -30,8 +30,11 @@ def branch(
 
     from fedsim.core import NonFiniteError
     from fedsim.engine.branch.run import execute_branch
+    from fedsim.engine.run.mkl_worker import adopt_stored_branch
     from fedsim.metrics.sinks.console import ConsoleSink
 
+    # This process serves one run, so it needs no worker for that run's branch of MKL.
+    adopt_stored_branch(folder)
     result = execute_branch(
         folder,
         collect_scenario_overrides(set_, None),

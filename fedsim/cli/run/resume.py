@@ -26,12 +26,15 @@ def resume(
     from rich.console import Console
 
     from fedsim.core import NonFiniteError
+    from fedsim.engine.run.mkl_worker import adopt_stored_branch
     from fedsim.engine.run.remote_storage import resolve_run_folder
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.metrics.sinks.console import ConsoleSink
     from fedsim.run_folder.formats.summary import read_summary
 
     path = resolve_run_folder(folder, out)
+    # This process serves one run, so it needs no worker for that run's branch of MKL.
+    adopt_stored_branch(path)
     earlier_summary = read_summary(path)
     result = continue_run(path, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
     if not quiet and result.summary == earlier_summary:

@@ -27,6 +27,10 @@ def verify(
     --------
     fedsim verify runs/short
     """
+    from fedsim.engine.run.mkl_worker import adopt_stored_branch
+
+    # This process serves one run, so it needs no worker for that run's branch of MKL.
+    adopt_stored_branch(folder)
     if replay_scalars:
         from fedsim.study.inspection.zeroth_order_replay import replay
 

@@ -27,6 +27,7 @@ from fedsim.metrics import MetricsConfig
 from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.rounds import count_complete_rounds
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.previous_run import PreviousRun, read_previous_run
 from fedsim.run_folder.state import require_scenario
 from fedsim.scenario import CheckpointConfig
@@ -118,6 +119,7 @@ class Parent:
                 is_new=False,
                 stop_after_round=self.round,
                 hash=self.run.scenario_hash,
+                mkl_branches=MklBranches.read(self.folder),
             ).run()
         finally:
             folder.release()

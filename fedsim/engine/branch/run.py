@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from fedsim.engine.round.feature import RunState
 from fedsim.engine.run.folder import check_out_folder, create_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
+from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
 from fedsim.engine.run.run import Run, holding_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
@@ -57,7 +59,14 @@ def execute_branch(
     sinks: Sequence[Sink] = (),
 ) -> Run:
     """Branch the run in a folder; see `fedsim.branch`. `note` receives the warnings, and the news of a replay."""
-    parent = Parent.read(check_path_is_valid(resolve_path(path), "the run's folder"), note)
+    source = check_path_is_valid(resolve_path(path), "the run's folder")
+    call = partial(execute_branch, path, overrides, out=out, overwrite=overwrite)
+    if result := call_in_worker(source, call, objects=overrides, sinks=sinks, note=note):
+        return result
+    mkl_branches = adopt_stored_branch(source)
+    parent = Parent.read(source, note)
+    for line in explain_missed_branch(mkl_branches):
+        note(line)
     with _blaming_parent(parent):
         scenario, changes = _change_scenario(parent, overrides, note)
     _check_destinations(parent, scenario, out, overwrite=overwrite)
@@ -88,7 +97,9 @@ def execute_branch(
             copy_metadata(parent.folder, folder.path, run)
             copy_rounds(parent.folder, folder.path, parent.round)
             point.write(folder.path)
-            session = RunSession(experiment, folder, run, get_stop_signals(), is_new=False, sinks=sinks)
+            session = RunSession(
+                experiment, folder, run, get_stop_signals(), is_new=False, sinks=sinks, mkl_branches=mkl_branches
+            )
             session.inherited_events = _list_inherited_events(record, parent.round, run)
             _write_first_checkpoint(session, saved, state, has_changed=point.changed_after == point.round)
             session.check_machine_matches_checkpoint()

@@ -18,7 +18,7 @@ from flwr.app import RecordDict
 from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
 from fedsim.backends.host_checks import describe_build
-from fedsim.clients import gpu, reproducible_numerics
+from fedsim.clients import gpu, mkl, reproducible_numerics
 from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels.native.library import describe_library
@@ -654,6 +654,7 @@ class Experiment:
             # A host may have the library although this process lacks it.
             work=work if self.native_library else replace(work, kernel="torch"),
             library=self.native_library and describe_build(),
+            mkl_branch=mkl.fix_branch(),
             seed=self.scenario.seed,
             device=device or self.device,
             deterministic=requires_deterministic_gpu_kernels(self.scenario.engine),

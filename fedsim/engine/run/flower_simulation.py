@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from queue import Empty, Queue
 
@@ -40,7 +40,7 @@ class FlowerSimulation:
 
 @contextmanager
 def open_flower_grid(
-    experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None
+    experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None, mkl_branch: str | None
 ) -> Iterator[FlowerGrid]:
     """Yield a back end that trains clients through Flower.
 
@@ -58,11 +58,12 @@ def open_flower_grid(
             training=training,
             inputs=experiment.inputs,
             plan=experiment.build_host_plan(),
+            mkl_branch=mkl_branch,
         )
         return
-    with open_flower_simulation(
-        experiment.build_host_plan(), experiment.data, num_nodes, folder / RAY_LOG, notice
-    ) as running:
+    plan = experiment.build_host_plan()
+    plan = replace(plan, mkl_branch=mkl_branch or plan.mkl_branch)
+    with open_flower_simulation(plan, experiment.data, num_nodes, folder / RAY_LOG, notice) as running:
         yield FlowerGrid(
             running.grid,
             num_nodes,
@@ -70,6 +71,7 @@ def open_flower_grid(
             check_alive=running.check_alive,
             notice=notice,
             training=training,
+            mkl_branch=plan.mkl_branch,
         )
 
 

@@ -7,14 +7,22 @@ checkpoint, so the run folder records their hash beside the scenario hash.
 from __future__ import annotations
 
 import platform
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import torch
 
+from fedsim.clients import mkl
+from fedsim.core import FedsimError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
-from fedsim.engine.experiment import Experiment
+from fedsim.engine.experiment import Experiment, build_experiment
+from fedsim.engine.run.mkl_worker import call_in_worker
 from fedsim.run_folder.metadata import FrozenWeightsHash
+from fedsim.run_folder.mkl_branches import MklBranches
+from fedsim.run_folder.previous_run import read_previous_run
 
 
 def hash_frozen_weights(experiment: Experiment) -> FrozenWeightsHash | None:
@@ -64,4 +72,22 @@ def compare_frozen_weights(
             f"{text}; this may be rounding, because they were built with {before.built_with} and now with "
             f"{now.built_with}. Check that the files that the model loads are the same."
         ]
+    branch = MklBranches.read(folder).driver
+    if now is not None and branch is not None and not mkl.uses_branch(branch):
+        rebuilt = None
+        with suppress(FedsimError):  # A trained model can be loaded without the run's data.
+            rebuilt = call_in_worker(folder, partial(_hash_stored_model, folder))
+        if rebuilt == before.sha256:
+            return []
+        if rebuilt is None:
+            return [
+                f"{text}; this may be rounding, because they were built with MKL's branch {branch}. "
+                "Check that the files that the model loads are the same."
+            ]
     raise InputsChangedError(f"{folder}: {text}; restore the files that the model loads, or {remedy}")
+
+
+def _hash_stored_model(folder: Path) -> str:
+    run = read_previous_run(folder)
+    with loading_saved_scenario(first_format=run.first_format):
+        return build_experiment(run.scenario, None, run.inputs, branch=run.branch).trainer.frozen_sha256 or ""

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_status_message
-from fedsim.clients import gpu, reproducible_numerics
+from fedsim.clients import gpu, mkl, reproducible_numerics
 from fedsim.core import PeerRule
 from fedsim.core.idle_cores import using_idle_cores
 from fedsim.core.run_files import RAY_LOG
@@ -66,6 +66,7 @@ def open_training_backend(
     notice: Callable[..., None] | None = None,
     flower: FlowerGrid | None = None,
     fork_server: ForkServer | None = None,
+    mkl_branch: str | None = None,
 ) -> Iterator[NodeGrid]:
     """Start the workers that train the clients (the back end), and shut them down when the `with` block ends.
 
@@ -78,6 +79,7 @@ def open_training_backend(
     notice : a function that tells the user about long waits and failed workers.
     flower : Flower's connection to the nodes (its `Grid`), if this run executes inside a Flower app.
     fork_server : a running helper process that starts worker processes quickly by forking.
+    mkl_branch : the hosts' branch of MKL. By default, it is this process's, or the widest that a cluster's hosts have.
     """
     require_cuda_if_requested(experiment.scenario.engine)
     suggest_gpu(experiment, notice or ignore_status_message)
@@ -91,7 +93,7 @@ def open_training_backend(
     with (
         _counting_as_garbage(experiment, sum(footprint.values())),
         _open_engine_backend(
-            experiment, engine, folder, ray, notice or ignore_status_message, flower, fork_server
+            experiment, engine, folder, ray, notice or ignore_status_message, flower, fork_server, mkl_branch
         ) as grid,
     ):
         if state_estimate is not None and state_estimate.tier == CLUSTER_RAM:
@@ -126,6 +128,7 @@ def _open_engine_backend(
     notice: NoticeCallback,
     flower: FlowerGrid | None,
     fork_server: ForkServer | None,
+    mkl_branch: str | None,
 ) -> AbstractContextManager[NodeGrid]:
     memory_folder = None
     if experiment.client_state.arrays and experiment.scenario.memory.tier == "disk":
@@ -134,12 +137,12 @@ def _open_engine_backend(
     if isinstance(engine, SerialEngine):
         return _open_serial_backend(experiment, memory_folder)
     if isinstance(engine, MultiprocessEngine):
-        return _open_multiprocess_backend(experiment, engine, memory_folder, fork_server, notice)
+        return _open_multiprocess_backend(experiment, engine, memory_folder, fork_server, notice, mkl_branch)
     if isinstance(engine, RayEngine):
-        return _open_ray_backend(experiment, engine, memory_folder, folder, ray, notice)
+        return _open_ray_backend(experiment, engine, memory_folder, folder, ray, notice, mkl_branch)
     from fedsim.engine.run.flower_simulation import open_flower_grid
 
-    return open_flower_grid(experiment, folder, flower, notice)
+    return open_flower_grid(experiment, folder, flower, notice, mkl_branch)
 
 
 @contextmanager
@@ -160,11 +163,14 @@ def _open_multiprocess_backend(
     memory_folder: Path | None,
     fork_server: ForkServer | None,
     notice: NoticeCallback,
+    mkl_branch: str | None,
 ) -> Iterator[NodeGrid]:
     from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.processes.grid import ProcessGrid
 
     plan = experiment.build_host_plan(memory_folder=memory_folder)
+    if mkl_branch is not None and mkl.has_branch(mkl_branch):
+        plan = replace(plan, mkl_branch=mkl_branch)
     at_most = find_host_limit(experiment, engine.hosts)
     requested_hosts = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
     hosts = min(at_most, count_usable_cores() if requested_hosts == "auto" else requested_hosts)
@@ -187,6 +193,7 @@ def _open_multiprocess_backend(
             **_describe_training(experiment),
         )
         grid.device = plan.device
+        grid.mkl_branch = plan.mkl_branch
         with closing(grid):
             yield grid
 
@@ -199,6 +206,7 @@ def _open_ray_backend(
     folder: Path,
     ray: RaySession | None,
     notice: NoticeCallback,
+    mkl_branch: str | None,
 ) -> Iterator[NodeGrid]:
     from fedsim.backends.ray.session import open_ray_session
 
@@ -224,6 +232,8 @@ def _open_ray_backend(
             at_most = min(at_most, max(nodes, idle))
         placement = place_hosts_on_ray_gpus(engine, nodes, at_most, notice) if on_gpu else None
         plan = experiment.build_host_plan("cpu" if placement is None else "cuda", memory_folder)
+        if mkl_branch is not None or not local:
+            plan = replace(plan, mkl_branch=mkl_branch)
         timeout_s = engine.capacity_timeout_s
         if placement is None:
             hosts = choose_number_of_hosts(

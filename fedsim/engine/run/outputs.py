@@ -32,6 +32,7 @@ from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.preprocessing import write_preprocessing
 from fedsim.run_folder.formats.rounds import read_round_events
 from fedsim.run_folder.metadata import write_run_metadata
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import copy_plugin_sources
 from fedsim.run_folder.state import has_undelivered_events
 from fedsim.run_folder.writer import RunFolder
@@ -53,12 +54,14 @@ class RunOutputs:
         sinks: Sequence[Sink],
         destination: Path | None,
         catalog: MetricCatalog,
+        mkl_branches: MklBranches,
     ) -> None:
         self._scenario = hide_store_password(scenario)
         self._folder = folder
         self._run = run
         self._hash = hash
         self._destination = destination
+        self.mkl_branches = mkl_branches
         self.home = destination or folder.path
         self.store = resolve_run_database_address(
             folder.path, scenario.metrics.store, destination and destination.absolute().parent
@@ -109,6 +112,7 @@ class RunOutputs:
             hash_frozen_weights(experiment),
             experiment.trainer.kernel_choice.kernel,
             experiment.native_library,
+            self.mkl_branches,
         )
 
     def finish(self, summary: Summary, write_models: Callable[[], None], notice: Callable[[str, str], None]) -> Summary:

@@ -7,12 +7,13 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.host_checks import require_library
 from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
+from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
@@ -28,6 +29,7 @@ from fedsim.engine.round.loop import noop_round_phase_callback
 from fedsim.engine.run.folder import create_run_folder, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
+from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
@@ -429,6 +431,7 @@ def open_new_run(
     free_finished_runs()
     experiment = build_experiment(scenario, data, inputs)
     log_warnings(experiment)
+    mkl.warn_of_missed_default()
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
     folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs)
@@ -477,6 +480,10 @@ def resume(
     ScenarioError : there is no run, its scenario or an input file has changed, or `strict` found a difference.
     NoCheckpointError : the run has checkpoints, but none can be used.
     """
+    if data is None and ray is None and on_phase is noop_round_phase_callback:
+        call = partial(resume, path, rounds=rounds, strict=strict, repeated_overrides=repeated_overrides)
+        if run := call_in_worker(resolve_path(path), call, objects=repeated_overrides, sinks=sinks, signals=signals):
+            return run
     with open_existing_run(
         path,
         rounds=rounds,
@@ -510,6 +517,7 @@ def open_existing_run(
     was_killed = has_lock_file(resolve_path(path))  # If so, the summary may be that of a previous result.
     with holding_run_folder(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
+        mkl_branches = adopt_stored_branch(folder.path)
         previous = read_previous_run(folder.path)
         reject_changed_overrides_on_resume(folder.path, previous.scenario, repeated_overrides)
         scenario = previous.scenario if rounds is None else previous.extend_scenario_to_rounds(rounds)
@@ -545,6 +553,7 @@ def open_existing_run(
             is_new=False,
             hash=previous.scenario_hash,
             strict=strict,
+            mkl_branches=mkl_branches,
             **options,
         )
         if isinstance(session.checkpoint_location, Path):
@@ -583,7 +592,8 @@ def open_existing_run(
             session.warn(f"there is no checkpoint to resume from: the run begins again at round 1{advice}")
         if not was_killed and has_rounds_csv_changed(folder.path, summary):
             session.warn(f"{ROUNDS_FILE} was altered after the run ended; its existing rows are kept as they are")
-        for line in (*previous.bug_fix_warnings, *list_stored_run_warnings(experiment), *frozen_warnings):
+        missed = explain_missed_branch(mkl_branches)
+        for line in (*previous.bug_fix_warnings, *list_stored_run_warnings(experiment), *frozen_warnings, *missed):
             session.warn(line)
             # A call from Python has no console that would show the run's events.
             if not options.get("sinks"):

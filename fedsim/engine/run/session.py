@@ -16,7 +16,7 @@ import numpy.typing as npt
 from fedsim.backends.grid import HostLostError, NodeGrid
 from fedsim.backends.host_checks import NativeLibraryError
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
-from fedsim.clients import gpu, reproducible_numerics
+from fedsim.clients import gpu, mkl, reproducible_numerics
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.input_files import describe_input_changes, rehash_input_files
 from fedsim.core.contracts import Parameters
@@ -61,6 +61,7 @@ from fedsim.participation import compute_running_hash
 from fedsim.run_folder.archive import upload_run_files
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import peak_rss_bytes
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import scenario_hash
 from fedsim.scenario.plugins import (
@@ -109,6 +110,7 @@ class RunSession:
     destination : if the run executes on another machine, the path to which its folder will be copied. The run's events
         are buffered until then.
     strict : whether to reject, rather than warn about, software or hardware that differs from the checkpoint's.
+    mkl_branches : those of a stored run.
     """
 
     def __init__(
@@ -130,6 +132,7 @@ class RunSession:
         callbacks: Callbacks | None = None,
         destination: Path | None = None,
         strict: bool = False,
+        mkl_branches: MklBranches | None = None,
     ) -> None:
         self.start_time = time.perf_counter()
         self.experiment = experiment
@@ -158,7 +161,13 @@ class RunSession:
             if isinstance(sink, ConsoleSink) and experiment.task is not None:
                 sink.add_note(experiment.task_choice.describe(), style="")
                 sink.is_global_model_untrained = experiment.is_global_model_untrained
-        self.outputs = RunOutputs(self.scenario, folder, run, self.scenario_hash, sinks, destination, self.catalog)
+        self._stored_branches = mkl_branches or MklBranches()
+        self.hosts_mkl_branch: str | None = None
+        """The hosts' branch of MKL, if it is not this process's."""
+        branches = mkl_branches or MklBranches(mkl.fix_branch())
+        self.outputs = RunOutputs(
+            self.scenario, folder, run, self.scenario_hash, sinks, destination, self.catalog, branches
+        )
         self.recorder = self.outputs.recorder
         self.loop: AnyRoundLoop | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
@@ -230,8 +239,10 @@ class RunSession:
         """Start the hosts. If one lacks the native library, a new `auto` run starts them again with PyTorch."""
         notice = self._notice
         work = self.scenario.client
+        stored = self._stored_branches
+        mkl_branch = stored.hosts or stored.driver or mkl.get_users_branch()
         backend = open_training_backend(
-            self.experiment, self.folder.path, self.ray, notice, self.flower, self.fork_server
+            self.experiment, self.folder.path, self.ray, notice, self.flower, self.fork_server, mkl_branch
         )
         try:
             grid = stack.enter_context(backend)
@@ -246,7 +257,19 @@ class RunSession:
             self._record_pytorch_kernel()
         if (problem := self.experiment.trainer.library_problem) and grid.device == "cpu":
             notice(f"this run trains with PyTorch, which is slower, because {problem}", kind="kernel")
+        self._record_mkl_branch(grid.mkl_branch)
         return grid
+
+    def _record_mkl_branch(self, hosts: str | None) -> None:
+        if hosts is None or mkl.uses_branch(hosts):
+            stored = self._stored_branches.hosts
+            if stored is not None and not mkl.uses_branch(stored):
+                self.warn(f"the hosts' mkl_cbwr was {stored}; the results may not be bitwise identical")
+            return
+        self.hosts_mkl_branch = hosts
+        if self.is_new:
+            self.outputs.mkl_branches = replace(self.outputs.mkl_branches, hosts=hosts)
+            self.outputs.write_metadata(self.experiment)
 
     def _record_pytorch_kernel(self) -> None:
         work = self.scenario.client

@@ -31,6 +31,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.summary import peak_rss_bytes
+from fedsim.run_folder.mkl_branches import BRANCH_KEY, DRIVER_KEY
 from fedsim.run_folder.state import FINISHED_STATUSES
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario
@@ -55,6 +56,7 @@ class SessionState(Protocol):
     loop: AnyRoundLoop | None
     results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None
     device: str
+    hosts_mkl_branch: str | None
     engine_description: dict[str, Any]
     empty_run_warning: str | None
     startup_s: float
@@ -154,6 +156,9 @@ def _describe_results(session: SessionState) -> Summary:
 def _describe_execution(session: SessionState) -> Summary:
     scenario = session.scenario
     machine: dict[str, object] = {**reproducible_numerics.set_reproducible_numerics(), "device": session.device}
+    if session.hosts_mkl_branch is not None:
+        machine[DRIVER_KEY] = machine.get(BRANCH_KEY)
+        machine[BRANCH_KEY] = session.hosts_mkl_branch
     versions = dict(find_software_versions(scenario))
     if library := session.experiment.native_library:
         machine["native_vectors"] = describe_vectors()

@@ -9,6 +9,7 @@ import ctypes
 import sys
 from collections.abc import Callable, Sequence
 from copy import copy
+from functools import cache
 from importlib import import_module
 from typing import Any, TypeAlias
 
@@ -170,8 +171,26 @@ def import_compiler() -> None:
     import_module("torch._dynamo")
 
 
+@cache
+def _find_mkl_function(name: str) -> Callable[..., int] | None:
+    # PyTorch links MKL statically, and exports only the internal names of these functions.
+    return getattr(ctypes.CDLL(torch._C.__file__), f"mkl_serv_cbwr_{name}", None)
+
+
+def set_mkl_branch(code: int) -> None:
+    """Ask MKL for a branch. It declines if the processor lacks the branch, or if it has already computed."""
+    if (set_branch := _find_mkl_function("set")) is not None:
+        set_branch(code)
+
+
+def read_widest_mkl_branch() -> int | None:
+    """Return the code of the branch that AUTO stands for on this processor, or None if unknown."""
+    get_branch = _find_mkl_function("get_auto_branch")
+    return None if get_branch is None else int(get_branch())
+
+
 def read_mkl_branch() -> int | None:
     """Return the code of the instruction set that MKL uses, or None if unknown. MKL_CBWR may have been set too late."""
-    get_branch = getattr(ctypes.CDLL(torch._C.__file__), "mkl_serv_cbwr_get", None)
+    get_branch = _find_mkl_function("get")
     # -1 requests the branch and its strict flag.
     return None if get_branch is None else int(get_branch(-1))

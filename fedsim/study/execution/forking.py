@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import atexit
 import os
-import signal
-import sys
-import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from multiprocessing import current_process
-from multiprocessing.connection import Connection, wait
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
 
+from fedsim.backends.processes.child_process import ChildProcess
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.system.process_resources import count_usable_cores
 
@@ -83,64 +79,8 @@ def prestart_fork_server(seeds: str | None, requested: int | None) -> Iterator[N
         raise
 
 
-class WorkerProcess:
-    """A child process that executes runs of a comparison or sweep.
-
-    The child calls the given function `main`, and passes it a pipe to the parent process. It inherits the parent's
-    environment variables, working directory and `sys.path`. If the parent dies, the child exits within `grace_s`
-    seconds.
-    """
+class WorkerProcess(ChildProcess):
+    """A child of the studies' fork server, which executes runs of a comparison or sweep."""
 
     def __init__(self, main: Callable[[Connection], int | None], name: str, grace_s: float) -> None:
-        # The child starts with SIGTERM blocked. If the parent dies, the child sends itself SIGTERM.
-        self._server = start_fork_server()
-        self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run_worker")
-        self._exit_code: int | None = None
-        with suppress(OSError):  # A worker that died at once is noticed when its results are read.
-            self.connection.send((name, grace_s, dict(os.environ), os.getcwd(), sys.path))
-            self.connection.send(main)
-
-    def is_running(self, after_s: float | None = 0) -> bool:
-        """Return whether the worker is still running after waiting up to `after_s` seconds (None: until it exits)."""
-        return self._exit_code is None and not wait([self._lifeline], after_s)
-
-    def terminate(self) -> None:
-        """Send SIGTERM to the worker process, which then saves its runs and exits."""
-        self._send_signal(signal.SIGTERM)
-
-    def stop(self, grace_s: float = 0) -> int:
-        """Give the worker `grace_s` seconds to exit, then kill it. Return its exit code or negated signal number."""
-        if self._exit_code is None:
-            self.connection.close()
-            if self.is_running(grace_s):
-                self._send_signal(signal.SIGKILL)
-            self._exit_code = self._server.stop_worker(self.pid)
-            os.close(self._lifeline)
-        return self._exit_code
-
-    def _send_signal(self, number: signal.Signals) -> None:
-        if self.is_running():
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-
-
-def _run_worker(connection: Connection, lifeline: int) -> int | None:
-    """Adopt the parent's environment, working directory and module path in a new worker, then run the worker."""
-    try:
-        current_process().name, grace_s, environment, folder, sys.path[:] = connection.recv()
-        os.environ.clear()
-        os.environ.update(environment)
-        os.chdir(folder)
-        main: Callable[[Connection], int | None] = connection.recv()
-    except EOFError:
-        return None
-    threading.Thread(target=_exit_when_parent_dies, args=(lifeline, grace_s), daemon=True).start()
-    return main(connection)
-
-
-def _exit_when_parent_dies(lifeline: int, grace_s: float) -> None:
-    """Wait until the parent process dies, then make this worker save its runs and exit within `grace_s` seconds."""
-    wait([lifeline])
-    os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(grace_s)
-    os._exit(1)
+        super().__init__(start_fork_server(), main, name, grace_s)

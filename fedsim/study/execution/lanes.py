@@ -16,11 +16,12 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core.wording import count_noun
 from fedsim.engine.round.pausable_training import Suspendable
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.execution.forking import count_worker_processes
-from fedsim.study.execution.run_execution import resolve_local_device
+from fedsim.study.execution.run_execution import JobsByIndex, resolve_local_device
 from fedsim.system.garbage_collection import FINISHED_RUNS
 
 MAX_RUNS_PER_GROUP = 64
@@ -64,6 +65,15 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     client = {key: value for key, value in settings["client"].items() if key not in ("lr", "lr_decay", "schedule")}
     sections = {key: settings.get(key) for key in ("data", "validation", "model", "task", "folder", "rounds")}
     return repr((sorted(client.items()), sorted(sections.items(), key=lambda item: item[0]), device, deterministic))
+
+
+def split_by_mkl_branch(jobs: JobsByIndex) -> dict[str | None, JobsByIndex]:
+    """Group runs by the branch of MKL that they began with, since a process has only one. New runs are under None."""
+    groups: dict[str | None, JobsByIndex] = {}
+    for index, job in jobs.items():
+        branch = None if job.overwrite else MklBranches.read(job.folder).driver
+        groups.setdefault(branch, {})[index] = job
+    return groups
 
 
 @dataclass(frozen=True)

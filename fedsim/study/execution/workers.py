@@ -19,6 +19,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from fedsim.analysis.run_result import RunResult
+from fedsim.clients import mkl
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import list_python_objects
@@ -31,7 +32,7 @@ from fedsim.study.execution.forking import (
     count_worker_processes,
     start_fork_server,
 )
-from fedsim.study.execution.lanes import execute_runs_in_shared_batches, group_runs_for_batching
+from fedsim.study.execution.lanes import execute_runs_in_shared_batches, group_runs_for_batching, split_by_mkl_branch
 from fedsim.study.execution.run_execution import (
     CRASH_EXIT_CODE,
     SHUTDOWN_TIMEOUT_S,
@@ -60,7 +61,8 @@ from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 class WorkerPool:
     """Worker processes that live until the end of a `with` block, so that a search starts them only once."""
 
-    def __init__(self) -> None:
+    def __init__(self, mkl_branch: str | None = None) -> None:
+        self._mkl_branch = mkl_branch
         self._workers: list[_StudyWorker] = []
 
     def __enter__(self) -> WorkerPool:
@@ -75,7 +77,8 @@ class WorkerPool:
     def get_workers(self, count: int, signals: StopSignals, hosts: int, gpus: Sequence[str]) -> list[_StudyWorker]:
         """Return `count` workers. The other arguments apply to those that are new."""
         for number in range(len(self._workers), count):
-            self._workers.append(_StudyWorker(signals, hosts, gpus[number % len(gpus)] if gpus else None))
+            gpu = gpus[number % len(gpus)] if gpus else None
+            self._workers.append(_StudyWorker(signals, hosts, gpu, self._mkl_branch))
         return self._workers[:count]
 
 
@@ -174,6 +177,10 @@ def run_study_jobs(
     if not jobs:
         return
     disconnect_from_ray()
+    jobs = _run_on_stored_branches(jobs, parallel, signals, on_result, lanes=lanes)
+    if not jobs:
+        return
+    allow_in_process &= mkl.find_missed_default() is None
     indices = list(jobs)
     needs_this_process = any(list_python_objects(job.scenario) for job in jobs.values())
     runner = SequentialScenarioRunner(signals, estimate_max_worker_processes([job.scenario for job in jobs.values()]))
@@ -200,6 +207,26 @@ def run_study_jobs(
         remaining = _run_in_this_process(groups, runner, on_result, can_move=not needs_this_process)
     if remaining:
         run_in_workers(remaining, 1, signals, on_result, preload, gpus)
+
+
+def _run_on_stored_branches(
+    jobs: JobsByIndex, parallel: int | None, signals: StopSignals, on_result: ResultCallback, *, lanes: bool
+) -> JobsByIndex:
+    """Continue the runs that began with another branch of MKL, in workers of their own. Return the other runs."""
+    remaining = dict(jobs)
+    for branch, stored in split_by_mkl_branch(jobs).items():
+        if branch is None or not mkl.has_branch(branch) or mkl.is_default(branch):
+            continue
+        indices = [index for index, job in stored.items() if not list_python_objects(job.scenario)]
+        if not indices:
+            continue
+        gpus = _list_worker_gpus([jobs[index] for index in indices])
+        scenarios = [jobs[index].scenario for index in indices]
+        grouping = group_runs_for_batching(scenarios, parallel or len(gpus) or None, lanes=lanes)
+        groups = [{indices[number]: remaining.pop(indices[number]) for number in group} for group in grouping.groups]
+        with WorkerPool(branch) as pool:
+            run_in_workers(groups, grouping.num_processes, signals, on_result, gpus=gpus, pool=pool)
+    return remaining
 
 
 def _run_in_this_process(
@@ -334,7 +361,8 @@ def _wait_for_worker(workers: Sequence[_StudyWorker]) -> list[_StudyWorker]:
 class _StudyWorker:
     """One worker process of a study and the runs that it is executing. The process is restarted if it dies."""
 
-    def __init__(self, signals: StopSignals, hosts: int, gpu: str | None = None) -> None:
+    def __init__(self, signals: StopSignals, hosts: int, gpu: str | None, mkl_branch: str | None) -> None:
+        self._mkl_branch = mkl_branch
         self._signals = signals
         self._hosts = hosts
         self._gpu = gpu
@@ -363,7 +391,9 @@ class _StudyWorker:
 
     def _start_process(self) -> None:
         self._process = WorkerProcess(
-            partial(_execute_jobs_from_parent, self._hosts, self._gpu), "fedsim-worker", SHUTDOWN_TIMEOUT_S
+            partial(_execute_jobs_from_parent, self._hosts, self._gpu, self._mkl_branch),
+            "fedsim-worker",
+            SHUTDOWN_TIMEOUT_S,
         )
         self.connection = self._process.connection
 
@@ -427,10 +457,12 @@ class _StudyWorker:
         self._process = None
 
 
-def _execute_jobs_from_parent(hosts: int, gpu: str | None, connection: Connection) -> None:
+def _execute_jobs_from_parent(hosts: int, gpu: str | None, mkl_branch: str | None, connection: Connection) -> None:
     """Execute the runs that the parent process sends, and send back their results, until it closes the connection."""
     if gpu is not None:
         os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.
+    if mkl_branch is not None:
+        mkl.fix_branch(mkl_branch)
     signals = get_stop_signals()  # A Ray session restores this handler.
     signals.ignores_second_signal = True
 

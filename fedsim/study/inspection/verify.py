@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.backends.host_checks import require_library
+from fedsim.clients import mkl
 from fedsim.clients.gossip.state import compare_with_old_release
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
@@ -32,6 +34,7 @@ from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.engine.run.frozen_weights import check_frozen_weights
+from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics.catalog import MetricCatalog
@@ -41,6 +44,7 @@ from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client_models, have_same_client_models
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run
 from fedsim.run_folder.state import read_run_id, require_scenario
 from fedsim.run_folder.writer import RunFolder
@@ -94,6 +98,8 @@ class ReproducibilityCheckResult:
         where = f"{rounds} round{'s' if rounds > 1 else ''} from {self.first} to {self.last}"
         if self.differences:
             lines = [f"{where} ({self.method}): {len(self.differences)} differ", *self.differences]
+        elif not self.compared:
+            lines = [f"{where} ({self.method}): nothing could be compared"]
         else:
             lines = [f"{where} ({self.method}): equal in {', '.join(self.compared)}"]
         return "\n".join([*lines, self.remark] if self.remark else lines)
@@ -120,6 +126,8 @@ def verify(
     folder = check_path_is_valid(resolve_path(path), "the run's folder")
     if read_run_id(folder) is None:
         require_scenario(folder)
+    if delegated := call_in_worker(folder, partial(verify, path, rounds), signals=signals):
+        return delegated
     damage = find_damaged_files(folder)
     try:
         result = _rerun_rounds_and_compare(folder, rounds, signals)
@@ -136,6 +144,7 @@ def verify(
 def _rerun_rounds_and_compare(
     folder: Path, rounds: int | None, signals: StopSignals | None
 ) -> ReproducibilityCheckResult:
+    mkl_branches = adopt_stored_branch(folder)
     past = read_previous_run(folder)
     if not requires_deterministic_gpu_kernels(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
@@ -164,14 +173,17 @@ def _rerun_rounds_and_compare(
             is_new=False,
             stop_after_round=last.round,
             hash=past.scenario_hash,
+            mkl_branches=mkl_branches,
         )
         new_summary = session.run()
         corrected = set() if past.first_format is None else list_corrected_counts(past.scenario, past.first_format)
         result = _compare_original_and_repeat(
             first, last, new_summary, folder, out, corrected, session.catalog, has_old_format=past.began_in_old_format
         )
+        machine = last.checkpoint.manifest.versions if last.checkpoint else summary.get("machine", {})
+        result = excuse_other_branch(result, mkl_branches, get_driver_branch(machine))
         remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
-        remarks += warnings
+        remarks += [*warnings, *result.remark.splitlines()]
         if corrected:
             counts = "epsilons" if "dp_epsilon" in corrected else "bytes and simulated time"
             remarks.append(f"{counts} were not compared, because an earlier release counted them wrongly")
@@ -180,6 +192,24 @@ def _rerun_rounds_and_compare(
         if result.differences and past.began_in_old_format and not past.bug_fix_warnings:
             remarks.append(OLDER_RELEASE_NOTE)
         return replace(result, differences=(*checkpoint_errors, *result.differences), remark="\n".join(remarks))
+
+
+def excuse_other_branch(
+    result: ReproducibilityCheckResult, branches: MklBranches, last: str | None
+) -> ReproducibilityCheckResult:
+    """Replace the differences with a remark if the rounds were not repeated with the branch of MKL that trained them.
+
+    `last` is the branch with which the last of these rounds was trained.
+    """
+    if not result.differences:
+        return result
+    reasons = explain_missed_branch(branches)
+    if not reasons and last != branches.driver and mkl.needs_other_process(last):
+        reasons = [f"the run began with MKL's branch {branches.driver}, and was resumed with {last}"]
+    if not reasons:
+        return result
+    remark = f"the results were not verified: {len(result.differences)} differ, as expected, because {reasons[0]}"
+    return replace(result, compared=(), differences=(), remark=remark)
 
 
 def _find_saved_run_states(

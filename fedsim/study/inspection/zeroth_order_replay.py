@@ -8,6 +8,7 @@ aggregation rule, its stored updates and the server optimizer go through every r
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from fedsim.backends.serial import SerialGrid
@@ -18,13 +19,15 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.run_files import SCALARS
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.round.traffic import record_traffic
+from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker
 from fedsim.participation.traces.pace import LogTime, Pace
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.scalars import read_scalars_sent_by_clients
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.mkl_branches import get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run
 from fedsim.server.model_average import move_average
-from fedsim.study.inspection.verify import ReproducibilityCheckResult, SavedRunState
+from fedsim.study.inspection.verify import ReproducibilityCheckResult, SavedRunState, excuse_other_branch
 
 
 def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckResult:
@@ -39,6 +42,9 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
     ScenarioError : the folder holds no run, the run's clients send vectors, or its scalars cannot be read.
     """
     folder = resolve_path(path)
+    if delegated := call_in_worker(folder, partial(replay, path, rounds)):
+        return delegated
+    mkl_branches = adopt_stored_branch(folder)
     past = read_previous_run(folder)
     summary = read_summary(folder)
     if not past.scenario.client.work.sends_scalars:
@@ -68,9 +74,10 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
     replayed_digest = hash_params(_replay_rounds(experiment, last))
     differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
     method = f"replayed from {len(recorded)} lines of {SCALARS}"
-    return ReproducibilityCheckResult(
+    result = ReproducibilityCheckResult(
         SavedRunState(0), SavedRunState(last, None, digest), ("parameters",), differences, method=method
     )
+    return excuse_other_branch(result, mkl_branches, get_driver_branch(summary.get("machine", {})))
 
 
 def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:

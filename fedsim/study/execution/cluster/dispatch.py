@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from fedsim.analysis.run_result import RunResult
+from fedsim.clients import mkl
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.run_folder.transfer import RunReport
@@ -24,7 +25,12 @@ from fedsim.study.execution.cluster.connection import connected_to_cluster
 from fedsim.study.execution.cluster.pool import POLL_S, Worker, WorkerPool, open_pool
 from fedsim.study.execution.cluster.remote_task import Machine, RayTaskInput, TaskReport
 from fedsim.study.execution.cluster.returned_runs import Deliveries, ReturnedRun, build_worker_scenario, check_sinks
-from fedsim.study.execution.lanes import MAX_RUNS_PER_GROUP, RunBatchingPlan, group_runs_for_batching
+from fedsim.study.execution.lanes import (
+    MAX_RUNS_PER_GROUP,
+    RunBatchingPlan,
+    group_runs_for_batching,
+    split_by_mkl_branch,
+)
 from fedsim.study.execution.run_execution import (
     CRASH_EXIT_CODE,
     ExecutableRun,
@@ -153,7 +159,9 @@ class _Dispatcher:
 
     def run(self, groups: list[JobsByIndex], signals: StopSignals) -> JobsByIndex:
         pool = self._pool
-        self._waiting.extend(map(_Group, groups))
+        parts = [item for group in groups for item in split_by_mkl_branch(group).items()]
+        # A worker is replaced whenever the branch changes, so the runs of each branch follow each other.
+        self._waiting.extend(_Group(jobs) for _, jobs in sorted(parts, key=lambda part: (part[0] is None, part[0])))
         try:
             while self._waiting or self._running:
                 with signals.defer_signals():
@@ -195,7 +203,8 @@ class _Dispatcher:
                 begun[index] = files
         number = next(self._pool.numbers)
         inputs = self._pool.inputs.upload_files(jobs.values())
-        call = worker.actor.train.remote(RayTaskInput(number, jobs, begun, inputs))
+        stored = next(filter(None, split_by_mkl_branch(group.jobs)), None)
+        call = worker.actor.train.remote(RayTaskInput(number, jobs, begun, inputs, stored or mkl.get_users_branch()))
         worker.idle_since = None
         self._running[call] = _Task(number, worker, worker.machine, runs, group.losses)
 
@@ -249,7 +258,9 @@ class _Dispatcher:
         self._pool.show_warnings(task.machine, report)
         for path in report.missing_folders:
             self._pool.inputs.upload_folder(path)
-        if report.missing_folders:
+        if report.needs_new_worker:
+            self._pool.remove([task.worker])
+        if report.missing_folders or report.needs_new_worker:
             self._waiting.appendleft(_Group({index: run.job for index, run in task.runs.items()}, task.losses))
             return
         if any(run.status == "interrupted" or is_sticky_cuda_error(run.error) for run in report.runs.values()):

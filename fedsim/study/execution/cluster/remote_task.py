@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray.version_check import read_software_versions
+from fedsim.clients import mkl
 from fedsim.core.config.input_files import using_transferred_files
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.metadata import RunMetadata
@@ -68,17 +69,23 @@ class RayTaskInput:
     jobs: JobsByIndex
     partial_run_files: Mapping[int, Mapping[str, bytes]]
     inputs: SentInputs
+    mkl_branch: str | None = None
+    """The branch of MKL that the runs began with, or the user's."""
 
 
 @dataclass(frozen=True)
 class TaskReport:
-    """A worker's answer: the state of the task's runs by index, or the input folders that it needs first."""
+    """A worker's answer: the state of the task's runs by index, or the input folders that it needs first.
+
+    `needs_new_worker` says that earlier runs have fixed the worker to another branch of MKL.
+    """
 
     number: int
     hardware: str
     warnings: Sequence[RunWarning]
     runs: Mapping[int, RunReport] = field(default_factory=dict)
     missing_folders: Sequence[str] = ()
+    needs_new_worker: bool = False
 
 
 class _WarningCollector(logging.Handler):
@@ -104,6 +111,7 @@ class ClusterWorker:
         self._folder = self._stack.enter_context(open_temporary_work_folder(settings.study))
         self._runner = self._stack.enter_context(SequentialScenarioRunner(self._signals))
         self._is_training = threading.Event()
+        self._is_used = False
         self._warnings = _WarningCollector()
         logging.getLogger("fedsim").addHandler(self._warnings)
         os.environ["FEDSIM_DATA"] = settings.driver_downloads
@@ -130,6 +138,10 @@ class ClusterWorker:
 
         self._warnings.found.clear()
         report = TaskReport(task.number, _prepare_device(self._settings.gpus), self._warnings.found)
+        if self._is_used and not _has_branch_of(task):
+            return replace(report, needs_new_worker=True)
+        self._is_used = True
+        mkl.fix_branch(task.mkl_branch)
         if missing := task.inputs.list_missing_folders():
             return replace(report, missing_folders=missing)
         root = download_inputs(task.inputs, ray.get, self._settings.study)
@@ -175,6 +187,13 @@ class ClusterWorker:
             ray.get(self._settings.mailbox.wait_for_stop.remote(name))
             self._is_training.wait()
             os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _has_branch_of(task: RayTaskInput) -> bool:
+    """Return whether this process has the branch of MKL that a new one would take for the task."""
+    if task.mkl_branch is not None and mkl.has_branch(task.mkl_branch):
+        return mkl.uses_branch(task.mkl_branch)
+    return mkl.find_missed_default() is None
 
 
 def _prepare_device(gpus: float) -> str:
