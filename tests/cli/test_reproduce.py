@@ -171,7 +171,7 @@ def test_card_with_missing_data_says_how_to_get_it(
         if dataset in sources():
             assert main(["reproduce", name, "--quick"]) == 2
             assert f"`fedsim data get {dataset}`" in capsys.readouterr().err
-        if dataset.startswith("fedsim.cards"):
+        if dataset.startswith("fedsim.cards") and not dataset.endswith("least_squares"):
             assert main(["reproduce", name, "--quick"]) == 2
             assert "`fedsim data get " in capsys.readouterr().err
         if about.files:

@@ -16,6 +16,15 @@ pi_i[x] proportional to mu_i r_i sum_j P_ij r_j, r = (x / mu)^-alpha. With `gamm
 
 so that a larger alpha samples more evenly. Powers are computed in log space, so a large alpha cannot overflow.
 
+A model whose learning rate falls as n^-b gains more, if x follows the visits faster than the model does:
+0.5 < gamma < b <= 1. Let f_T be the shares of the first T visits, which is the model of a quadratic problem at the rate
+1/n. Near mu, pi[x] - mu = -alpha (I + P) (x - mu). Over T steps, the sum of x - mu approaches T (f_T - mu). So along
+the k-th eigenvector, (1 + alpha (1 + l_k)) (f_T - mu) is the error of the plain walk, and
+
+    T E|f_T - mu|^2  ->  (1/N) sum_{k >= 2} (1 + l_k) / ((1 - l_k) (1 + alpha (1 + l_k))^2)
+
+This falls as 1/alpha^2. It holds once T^(b - gamma) is well above alpha.
+
 Several tokens share x: all move by the same K[x], then x moves toward the mean of their positions. If two tokens
 meet, that client occurs once in the cohort and counts twice in x. (The paper has one token.)
 """
@@ -166,7 +175,11 @@ class Walk(Participation):
     In the long run, all clients are visited equally often. The probabilities of single rounds are unknown.
 
     To get the algorithm of Hu, Doshi and Eun (ICLR 2024), also set `strategy: {name: fedavg, normalise: participants}`
-    and use a learning rate schedule (`client.schedule`) of kind `power`.
+    and use a learning rate schedule (`client.schedule`) of kind `power`. Their theorem on the faster convergence needs
+    0.5 < `gamma` < `exponent` <= 1.
+
+    Checked against: the limit of the error on quadratics, which fedsim derives itself. The card `hu2024-walk` repeats
+    that check. Neither the paper's text nor its authors' code was compared.
     """
 
     kind: Literal["walk"] = "walk"
