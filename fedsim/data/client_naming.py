@@ -32,9 +32,13 @@ def get_client_names(data: ClientData, first_format: int | None = None) -> Clien
     if not isinstance(data, Partitioned):
         return ClientNames.create(None, first_format)
     names = data.names_of_clients
+    users = data.data_users
+    # The user's code may have regrouped the clients.
     if names and len(names) != data.num_clients:
-        return ClientNames.create(None, first_format)
-    return ClientNames.create(names or None, first_format, data.data_users)
+        names = None
+    if not names and users is not None and users.clients != tuple(map(str, range(data.num_clients))):
+        users = None
+    return ClientNames.create(names or None, first_format, users)
 
 
 def predict_client_names(config: Any, count: int) -> ClientNames | None:

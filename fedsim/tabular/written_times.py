@@ -23,6 +23,7 @@ _MIN_UNIX_S = 1e8
 _MAX_UNIX_S = 1e11
 """Unix times are recognized from 1973 to 5138."""
 _SPREADSHEET_DAY_OF_1970 = 25_569
+_SPREADSHEET_DAY_OF_2100 = 73_051
 _FORMS = "write it as in the file, or like 2024, 2024-01 or 2024-01-31 14:05"
 
 
@@ -105,10 +106,12 @@ def _read_against_dates(text: str, scale: TimeScale) -> float:
     # In data that begin before 1970, a small number such as 2020.5 is hardly meant as the first minutes of that year.
     is_stray = 0 < abs(number) < 1e6 and scale.first < -1e6
     unix = number if scale.holds(number, YEAR) and not is_stray else None
-    if calendar is None or unix is None:
-        if (only := unix if calendar is None else calendar) is None:
+    if unix is None:
+        if calendar is None:
             raise TimeError(f"{text} is no year, and no Unix time near the column's dates; {_FORMS}")
-        return only
+        return calendar
+    if calendar is None:
+        return unix
     if scale.holds(calendar) and scale.holds(unix):
         raise _build_ambiguity(text, _describe(calendar), f"the Unix time {_describe(unix)}")
     return min(calendar, unix, key=scale.measure_distance)
@@ -116,24 +119,27 @@ def _read_against_dates(text: str, scale: TimeScale) -> float:
 
 def _read_against_numbers(text: str, scale: TimeScale) -> float:
     unit_s = scale.unit_s or _guess_unix_unit(scale)
+    origin = 0
+    counts_days = scale.unit_s in (None, DAY)
+    if counts_days and scale.first > _SPREADSHEET_DAY_OF_1970 and scale.last < _SPREADSHEET_DAY_OF_2100:
+        unit_s = DAY
+        origin = _SPREADSHEET_DAY_OF_1970
     if not _PLAIN_NUMBER.fullmatch(text):
-        seconds = _read_date(text)
-        readings = [seconds / unit_s]
-        serial_day = seconds / DAY + _SPREADSHEET_DAY_OF_1970
-        if scale.unit_s == DAY or (scale.unit_s is None and scale.first > _SPREADSHEET_DAY_OF_1970):
-            readings.append(serial_day)
-        return min(readings, key=scale.measure_distance)
+        return origin + _read_date(text) / unit_s
     number = float(text)
-    calendar = _read_digits(text) if len(text) <= 8 else None
-    if calendar is None or scale.last * unit_s < _MIN_UNIX_S:
+    seconds = _read_digits(text) if len(text) <= 8 else None
+    if seconds is None or scale.last * unit_s < _MIN_UNIX_S:
         return number
+    calendar = origin + seconds / unit_s
     if scale.holds(number):
-        if scale.holds(calendar / unit_s):
-            raise _build_ambiguity(text, _describe(calendar), f"the Unix time {_describe(number * unit_s)}")
+        if scale.holds(calendar):
+            raise _build_ambiguity(text, _describe(seconds), f"the Unix time {_describe(number * unit_s)}")
         return number
-    # Between times of 2024, the number 2025 is far off, but the year is near.
-    is_unix = scale.first * unit_s >= _MIN_UNIX_S
-    return calendar / unit_s if is_unix and scale.holds(calendar / unit_s, 30 * YEAR / unit_s) else number
+    # Beside times of 2024, the number 2025 is far off, but the year is near.
+    has_dates = scale.first * unit_s >= _MIN_UNIX_S
+    if has_dates and scale.holds(calendar, 30 * YEAR / unit_s):
+        return calendar
+    return number
 
 
 def _guess_unix_unit(scale: TimeScale) -> float:

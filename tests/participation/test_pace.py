@@ -18,6 +18,7 @@ from fedsim.participation.departures import Departures
 from fedsim.participation.traces.pace import LogTime, Pace, assume_short_rounds
 from fedsim.run_folder.reader import read_folder
 from fedsim.scenario import from_dict
+from tests import commands
 
 TRACE = {"kind": "trace", "file": "log.csv", "round_s": 10}
 READY = TRACE | {"pace": "ready"}
@@ -278,6 +279,28 @@ def test_hosts_resumes_and_branches_have_the_same_bits(sections, two_hosts):
             assert run.summary[key] == serial.summary[key]
         assert read_times(run) == read_times(serial)
     assert main(["verify", "short"]) == 0
+
+
+@pytest.mark.ray
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["ray", "flower"])
+def test_ray_and_flower_wait_and_stop_as_the_serial_engine_does(kind, request):
+    devices = {"steps_per_s": 0.2, "jitter": 0.5}
+    scenario = describe(participation=READY | {"dropouts": True}, devices=devices, strategy="fedvarp", rounds=20)
+    scenario["stop"] = {"max_virtual_s": 250}
+    serial = fedsim.run(scenario, out="serial")
+    assert 100 < read_times(serial)[-1] < 250
+    engine = {"kind": kind, "nodes": 2}
+    if kind == "ray":
+        engine |= {"hosts": 2, "address": request.getfixturevalue("cluster")}
+    # In this process, the files that Ray leaves open would cause warnings.
+    done = commands.fedsim("run", Path(save(scenario | {"engine": engine})).absolute(), "--out", Path(kind).absolute())
+    assert done.returncode == 0, done.stderr
+    summary = json.loads(Path(kind, "summary.json").read_text())
+    assert summary["engine"]["kind"] == kind
+    for key in ("params_sha256", "schedule_hash", "virtual_s", "rounds", "reason"):
+        assert summary[key] == serial.summary[key]
+    assert read_rounds_csv(kind)["virtual_s"].tolist() == read_times(serial)
 
 
 @pytest.mark.slow

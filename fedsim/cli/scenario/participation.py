@@ -124,6 +124,7 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     from itertools import islice
 
     from fedsim.analysis.views.schedule import chart_arrivals
+    from fedsim.core import ScenarioError
     from fedsim.core.strategy_traits import read_traits
     from fedsim.engine.experiment.build_from_scenario import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
@@ -134,7 +135,13 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     limit_s = None if scenario.stop is None else scenario.stop.max_virtual_s
 
     def iterate_steps() -> Iterator[ServerStep]:
+        now_s = 0.0
         for step in islice(experiment.arrival_schedule.steps(), steps):
+            if limit_s is not None and (step.find_end_of_wait(now_s) or 0.0) >= limit_s:
+                if step.number == 1:
+                    raise ScenarioError(f"stop.max_virtual_s: the buffer cannot fill within {limit_s:g} s; raise it")
+                return
+            now_s = step.time_s
             yield step
             if limit_s is not None and step.time_s >= limit_s:
                 return
