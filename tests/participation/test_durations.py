@@ -303,15 +303,20 @@ def test_one_fleet_in_every_form_gives_the_same_cohorts_or_names_the_column(file
             keys = keys | {"columns": {"duration": name}}
         WRITERS[file](log, path := f"{number}{file}")
         caplog.clear()
-        found = sample_availability(replay(path, round_s=47 * 60, offset_s=30, cycle=False, **keys), 150)
+        try:
+            found = sample_availability(replay(path, round_s=47 * 60, offset_s=30, cycle=False, **keys), 150)
+            message = caplog.text
+        except ScenarioError as error:
+            found = None
+            message = str(error)
         # pandas gives a workbook the bare number of days.
         has_no_unit = name == "unnamed" or (name, file) == ("duration", "log.xlsx")
         if np.array_equal(found, expected):
-            assert not caplog.text, (clock, name)
+            assert not message, (clock, name)
         else:
-            assert has_no_unit, (clock, name)
-            assert f"{name!r}" in caplog.text, (clock, name)
-            assert "duration_unit" in caplog.text
+            assert has_no_unit, (clock, name, message)
+            assert f"{name!r}" in message, (clock, name)
+            assert "duration_unit" in message
 
 
 @pytest.mark.parametrize("partitions", [["day"], ["device"], ["site", "day"]])
