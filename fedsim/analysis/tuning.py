@@ -1,20 +1,19 @@
 """The result of hyperparameter tuning in a comparison: all settings tried for each method, and the best one.
 
-A setting is scored by its mean over its seeds, on a validation split of the training data. A search repeats only its
-best settings, so one with more seeds ranks higher. A setting with an unfinished run ranks last. Ties go to the setting
-that was tried first. A race names its choice, which comes first even if another finalist scored slightly higher.
+A setting is scored on a validation split of the training data. The search names its choice, which comes first. Of the
+others, one with more seeds ranks higher, and one with an unfinished run last. Ties go to the setting tried first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.results.digits import choose_digits
-from fedsim.analysis.results.methods import Preparation
+from fedsim.analysis.results.methods import Preparation, TuningMargin
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.views.table import (
     MEAN_HEADING,
@@ -64,6 +63,8 @@ class TuningCandidateResult:
     values: Mapping[str, Any]
     results: tuple[float, ...]
     run_ids: tuple[str, ...] = field(default=(), compare=False)
+    failure: str = field(default="", compare=False)
+    """The cause, if a run failed for another reason than divergence."""
 
     @property
     def settings_text(self) -> str:
@@ -103,6 +104,7 @@ class GridSearchResults:
     caveats : sentences about the limits of this tuning, which every table repeats.
     edge_keys : by method, the open keys that have a side without any trial nearby.
     untried : by bracketed method, the values next to its choice that the search did not try.
+    margins : by method, an allowance for what more tuning could still gain, in its metric's unit. None is unknown.
     """
 
     metric: str
@@ -121,6 +123,12 @@ class GridSearchResults:
     caveats: tuple[str, ...] = ()
     edge_keys: Mapping[str, tuple[str, ...]] | None = None
     untried: Mapping[str, tuple[Mapping[str, float], ...]] = field(default_factory=dict)
+    margins: Mapping[str, float | None] = field(default_factory=dict)
+
+    @property
+    def failures(self) -> list[TuningCandidateResult]:
+        """The settings with a run that failed for another reason than divergence."""
+        return [point for point in self.grid_points if point.failure]
 
     def of_method(self, label: str) -> GridSearchResults:
         """Return the results of one method, under the metric that scored it."""
@@ -259,6 +267,7 @@ class GridSearchResults:
                 "results": point.results,
                 "picked": self.best_settings_by_method[point.label] is point,
                 "edges": self.find_hyperparameters_at_grid_edge(point),
+                **({"failure": point.failure} if point.failure else {}),
             }
             for point in self.grid_points
         ]
@@ -271,6 +280,7 @@ class GridSearchResults:
             "verdicts": {label: self.get_verdict(label) for label in self.best_settings_by_method},
             "open_keys": {label: list(self.find_open_keys(label)) for label in self.best_settings_by_method},
             "at_edge": {label: self._find_edge_keys(label) for label in self.best_settings_by_method},
+            "margins": {label: self.margins.get(label) for label in self.best_settings_by_method},
             "tried": cells,
             "kept": skipped,
             **({"metrics": dict(self.metrics)} if self.metrics else {}),
@@ -285,6 +295,20 @@ def describe_verdict(tuning: GridSearchResults, label: str) -> str:
     return name_open_keys(tuning.find_open_keys(label)) if verdict == BUDGET_SPENT else verdict
 
 
+def get_margin(tuning: GridSearchResults | None, label: str) -> TuningMargin | None:
+    """Return a method's margin with its metric, or None if it is unknown."""
+    if tuning is None or (value := tuning.margins.get(label)) is None:
+        return None
+    return TuningMargin(tuning._get_metric(label), value)
+
+
+def describe_outcome(tuning: GridSearchResults, label: str) -> str:
+    """Return a method's margin in words, or else its verdict."""
+    if (margin := get_margin(tuning, label)) is None:
+        return describe_verdict(tuning, label)
+    return f"margin {choose_digits(margin.value, margin.metric).format(margin.value)}"
+
+
 def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str], without: Container[str] = ()) -> list[str]:
     """Return the `summary_lines`, with the methods' `names` in place of their labels."""
     lines = []
@@ -292,6 +316,8 @@ def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str], withou
         if label in without:
             continue
         remark = tuning.describe_candidate_selection(point).removeprefix("picked").lstrip(";, ")
+        if tuning.margins.get(label) is not None:
+            remark = describe_outcome(tuning, label)
         lines.append(f"picked for {names.get(label, label)}: {point.settings_text}" + (remark and f" ({remark})"))
     skipped = [(option, reason) for option, reason in tuning.skip_reasons.items() if option[0] not in without]
     return lines + [f"{key} not tuned for {names.get(label, label)}: {reason}" for (label, key), reason in skipped]
@@ -310,17 +336,25 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
     verdict = describe_verdict(tuning, label)
     if verdict not in (ALL_DIVERGED, NOT_LEARNED) and (edges := tuning._find_edge_keys(label)):
         verdict += f", at the edge of {', '.join(edges)}"
-    caveats = tuning.caveats
     if label in tuning.untried:
         verdict += ", with untried values"
-        values = " or ".join(map(format_settings, tuning.untried[label]))
-        caveats += (
-            f"tuning may have missed a better setting: it did not try {values} with the other values as chosen",
-        )
     trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
+    caveats = (*tuning.caveats, *_describe_failures(tuning.failures))
     return Preparation(knows, tuning.selection_metric_text, verdict, trials, caveats)
 
 
+def _describe_failures(points: Sequence[TuningCandidateResult]) -> Iterator[str]:
+    by_cause: dict[str, list[TuningCandidateResult]] = {}
+    for point in points:
+        # Each trial has its own file with the traceback.
+        by_cause.setdefault(point.failure.partition("; the traceback")[0], []).append(point)
+    for same in by_cause.values():
+        settings = " and at ".join(point.settings_text for point in same)
+        yield f"a trial ranks last because it failed, at {settings}: {same[0].failure}"
+
+
 def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:
-    score = choose_digits(point.mean, metric).format(point.mean) if point.has_score else "diverged"
+    score = "failed" if point.failure else "diverged"
+    if point.has_score:
+        score = choose_digits(point.mean, metric).format(point.mean)
     return {"values": point.settings_text, "score": score, "runs": [*point.run_ids] or [""] * len(point.results)}

@@ -252,6 +252,7 @@ class Behaviors:
     # Tuned studies
     keeps_written_defaults: bool = since("0.6", "An option that an entry writes at its default value is not tuned.")
     races_trials: bool = since("0.7", "The search of `tune.budget` ends with a race on further seeds.")
+    climbs: bool = since("0.11", "The default search of `tune.budget` is the climb, instead of the race.")
     tunes_on_one_split: bool = since("0.7", "All trials and compared runs share one split of the test set.")
     keeps_named_rates: bool = since("0.7", "A rate that a named setting gives is not tuned.")
     offers_balance: bool = since("0.8", "Gossip has the option `balance`, and a `cutoff` that tuning can vary.")

@@ -12,7 +12,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import explain_unrankable_metric
 
 Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
-SearchName = Literal["race", "pattern"]
+SearchName = Literal["climb", "race", "pattern"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,8 +23,8 @@ class Tuning:
     """The most training runs that a method gets. A search spends them on `client.lr`, `strategy.server_lr` and the keys
     of `grid` and `entries`. With null, exactly the values of `grid` are tried."""
     search: SearchName | None = field(default=None, metadata=ADDED_LATER)
-    """How the budget is spent. `race` confirms its choice against the starting values on further seeds. `pattern` is
-    a search without a race. With null, a new study races, and a stored one continues as it began."""
+    """How the budget is spent. `climb` moves to better neighbors and repeats close calls. `race` and `pattern` are
+    coarser searches. With null, a new study climbs, and a stored one continues as it began."""
     grid: Grid = field(default_factory=dict)
     """Values by dotted key. With a budget, the search starts from their combinations, and from the scenario's values of
     the rates that are not listed. Without one, no entry gets more trials than this grid has."""

@@ -22,7 +22,7 @@ from fedsim.analysis.views.cells import format_interval
 from fedsim.analysis.views.comparison import build_differences_table, plot_metric, shows_differences
 from fedsim.analysis.views.dashboard import AXES
 from fedsim.analysis.views.main_table import tabulate
-from fedsim.analysis.views.tuning import list_preparations
+from fedsim.analysis.views.tuning import build_choices_table, list_preparations
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.service.trials import Trials
 from fedsim.store.database import Store
@@ -113,7 +113,8 @@ def build_comparison_data(
 
 
 def _serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
-    return {name: finite_or_none(value) for name, value in (asdict(interval) | more).items()}
+    values = {name: value for name, value in asdict(interval).items() if name not in ("down", "up")}
+    return {name: finite_or_none(value) for name, value in (values | more).items()}
 
 
 def is_shown_in_percent(runs: RunSet, metric: str) -> bool:
@@ -138,7 +139,7 @@ def build_main_table(
     view = tabulate(main)
     table = render_json(view) | {name: FORMATS[name](main) for name in ("latex", "markdown", "csv")}
     table |= {"column_keys": main.column_keys, "tuning": None}
-    if (choices := view.appendix) is not None:
+    if (choices := build_choices_table(main.settings, with_verdicts=True)) is not None:
         rows = zip(choices.rows, list_preparations(main.settings).values(), strict=True)
         tuning: dict[str, Any] = {"title": choices.title, "header": choices.header}
         tuning["methods"] = [{"cells": cells, "trials": one.trials} for cells, one in rows]

@@ -1,4 +1,4 @@
-"""Where an untried neighbor of a choice is far better, the verdict or a note says that it was not tried."""
+"""Where an untried neighbor of a choice is far better, the margin and the marks in the details show it."""
 
 import json
 from dataclasses import dataclass
@@ -6,7 +6,6 @@ from dataclasses import dataclass
 import pytest
 
 import fedsim
-from fedsim.cli import main
 from fedsim.core import LinearSum, Rule
 
 
@@ -34,11 +33,14 @@ def test_a_failure_at_a_larger_client_rate_does_not_close_the_server_rate(tmp_pa
         "client": {"local_steps": 1, "batch_size": 64, "lr": 0.05},
         "engine": {"kind": "serial", "nodes": 1},
     }
-    study = fedsim.compare(scenario, [f"{__name__}:ShortStep"], 1, tune={"budget": 12}, parallel=1, out=tmp_path / "o")
-    table = (study.folder / "table.md").read_text()
-    assert "server rate open" in table
-    assert "bracketed" not in table
+    study = fedsim.compare(
+        scenario, [f"{__name__}:ShortStep"], 1, tune={"budget": 12, "search": "race"}, parallel=1, out=tmp_path / "o"
+    )
+    details = (study.folder / "comparison.html").read_text()
+    assert "server rate open" in details
+    assert "bracketed" not in details
     (label,) = study.labels
+    assert study.tuning.margins[label] > 0.01
     assert study.tuning.get_verdict(label) == study.as_json()["tuning"]["verdicts"][label] == "budget spent"
     assert study.tuning.open_keys[label] == ("strategy.server_lr",)
 
@@ -56,23 +58,19 @@ def tune_quadratic(folder, tune):
     return fedsim.compare(scenario, [{"name": "fedavg", "server_lr": 1.0}], 1, tune=tune, parallel=1, out=folder)
 
 
-def test_a_note_names_the_values_that_a_search_stepped_over_until_it_tries_them(tmp_path, quick_studies, capsys):
+def test_values_that_a_search_stepped_over_are_listed_until_it_tries_them(tmp_path, quick_studies):
     coarse = tune_quadratic(tmp_path, {"budget": 3})
     untried = [{"client.lr": 0.25}, {"client.lr": 1.0}]
     assert coarse.tuning.get_verdict("fedavg") == "bracketed"
     assert list(coarse.tuning.untried["fedavg"]) == untried
     assert json.loads((tmp_path / "comparison.json").read_text())["tuning"]["untried"] == {"fedavg": untried}
-    table = (tmp_path / "table.md").read_text()
-    assert "client.lr=0.25 or client.lr=1 " in table
-    assert "bracketed, with untried values" in table
-    assert main(["table", str(tmp_path)]) == 0
-    assert "client.lr=0.25 or client.lr=1 " in " ".join(capsys.readouterr().out.split())
+    assert "bracketed, with untried values" in (tmp_path / "comparison.html").read_text()
+    assert "bracketed" not in (tmp_path / "table.md").read_text()
 
     fine = tune_quadratic(tmp_path, {"budget": 5})
     assert fine.tuning.best_settings_by_method["fedavg"].values == {"client.lr": 1.0}
     assert fine.tuning.get_verdict("fedavg") == "bracketed"
     assert "untried" not in fine.as_json()["tuning"]
-    assert "not try" not in (tmp_path / "table.md").read_text()
 
 
 @pytest.mark.parametrize(

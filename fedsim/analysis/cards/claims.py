@@ -8,9 +8,12 @@ from math import isfinite
 from typing import Any, Literal
 
 from fedsim.analysis.results.paired_statistics import (
+    ADVICE,
     CONFIDENCE_LEVEL,
     PairedDifference,
     RoundsToTarget,
+    TunedDifference,
+    allow_for_tuning,
     compute_extra_rounds_to_target,
     log_rank_test,
     paired_difference,
@@ -78,6 +81,18 @@ def check_paper_claim(
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
     return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference, level), len(values))
+
+
+def apply_margins(result: PaperClaimResult, own: float, other: float, better: str | None) -> PaperClaimResult:
+    """Leave a claim that one method is above or below another undecided if more tuning could reverse its verdict."""
+    claim = result.claim
+    difference = allow_for_tuning(result.difference, own, claim.times * other, better)
+    if claim.comparison_kind == "within" or not isinstance(difference, TunedDifference):
+        return result
+    if _decide_verdict_on_paper_claim(claim, difference.with_margins, difference.count).verdict == result.verdict:
+        return result
+    note = f"it {result.verdict} at these settings, but only within a tuning margin; {ADVICE}"
+    return replace(result, verdict="undecided", note="; ".join(filter(None, (result.note, note))))
 
 
 def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> PaperClaimResult:

@@ -11,6 +11,7 @@ from typing import Any
 
 from fedsim.analysis.cards.claims import (
     PaperClaimResult,
+    apply_margins,
     check_claim_against_round_count,
     check_paper_claim,
     check_rounds_to_target_claim,
@@ -26,6 +27,7 @@ from fedsim.analysis.views.card import (
     build_difference_tables,
     build_summary_table,
     name_level,
+    pair_values,
     read_rounds_to_target,
     read_values,
 )
@@ -229,7 +231,7 @@ class PaperReproductionResult:
 
         Each table is paired with the name of its metric.
         """
-        chosen = build_choices_table(self.results)
+        chosen = build_choices_table(self.results, with_verdicts=True)
         optional = {"published": self.published_numbers_table, "tuning": chosen}
         tables = [(name, table) for name, table in optional.items() if table is not None]
         is_plain = "" in self.comparisons and not (
@@ -327,7 +329,10 @@ def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
         runs = (run for label in filter(None, (claim.of, other)) for run in results.groups[label])
         if doubt := results.runs.list_marks(claim.metric, runs).get("unreliable"):
             return PaperClaimResult(claim, "undecided", result.difference, f"unreliable: {doubt}")
-    return result
+    if other is None:
+        return result
+    paired = pair_values(comparison, claim.metric, claim.at)
+    return apply_margins(result, paired.margins.get(claim.of, 0), paired.margins.get(other, 0), paired.better)
 
 
 def _measure_published_value(number: PublishedResult, comparison: Comparison, *, quick: bool) -> dict[str, Any]:

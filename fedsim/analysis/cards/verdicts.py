@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 from fedsim.analysis.results.compared import ComparisonStatistics
-from fedsim.analysis.results.paired_statistics import PairedDifference, compute_extra_rounds_to_target
+from fedsim.analysis.results.paired_statistics import (
+    ADVICE,
+    PairedDifference,
+    compute_extra_rounds_to_target,
+    is_within_margin,
+)
 from fedsim.analysis.run_result import NOT_RUN
-from fedsim.analysis.views.card import read_rounds_to_target, read_values
+from fedsim.analysis.views.card import pair_values, read_rounds_to_target
 from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.table import Table
-from fedsim.analysis.views.verdict import judge, widen
+from fedsim.analysis.views.verdict import describe_missing_margins, judge, widen
 from fedsim.scenario.card import Card
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
 
@@ -40,9 +44,7 @@ def judge_added_methods(
     runs = comparison._results.runs
     better = "lower" if metric == ROUNDS_TO_TARGET else runs.catalog.define(metric).better
     # The same seeds choose the best rival, so the intervals must cover every rival that they could have chosen.
-    paired = widen(
-        comparison._pair(partial(read_values, comparison, metric, at=at)), len(added) * (len(comparison.labels) - 1)
-    )
+    paired = widen(pair_values(comparison, metric, at), len(added) * (len(comparison.labels) - 1))
     begun = [run for run in comparison.entries if run.outcome.status != NOT_RUN]
     seeds = {label: {run.seed for run in begun if run.label == label} for label in comparison.labels}
     roles = {comparison.baseline: ["baseline"]}
@@ -84,7 +86,13 @@ def build_verdict_tables(
         columns["seeds"] = [str(one.difference.count) for one in own]
         columns["verdict"] = [one.verdict for one in own]
         name = results.titles[label]
-        notes = [f"The 95 % intervals of a setting hold together over all {len(results.groups)} methods."]
+        notes = [f"The 95 % intervals of a setting are simultaneous over all {len(results.groups)} methods."]
+        if any(is_within_margin(one.difference) for one in own):
+            notes.append(f"Where an undecided interval excludes 0, it lies within the loser's tuning margin; {ADVICE}.")
+        at = None if card.columns else card.claims[0].at
+        margins = pair_values(comparisons[own[0].setting], own[0].metric, at).margins
+        judged = {one: results.titles[one] for one in (label, *(one.rival for one in own))}
+        notes += describe_missing_margins(judged, margins)
         if label in card.oracles:
             notes.append(f"{name} reads the true probabilities, which its rivals may have to estimate.")
         title = f"Verdict on {name}: {results.get_title(own[0].metric)}"

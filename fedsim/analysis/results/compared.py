@@ -36,7 +36,7 @@ from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.x_axis import MetricSeries
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.tuning import GridSearchResults, describe_preparation
+from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin
 from fedsim.metrics.declarations import is_shown
 from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -202,7 +202,8 @@ class ComparisonStatistics:
         for label, name in names.items():
             preparation = describe_preparation(label, self.strategies[label], self.tuning)
             known = preparation if label in begun or preparation.trials else None
-            methods[label] = Method(name, styles[name], known, self.difference_notes.get(label, ""))
+            conditions = self.difference_notes.get(label, "")
+            methods[label] = Method(name, styles[name], known, conditions, get_margin(self.tuning, label))
         return methods
 
     def _pair(self, read: Callable[[str], list[float]]) -> Paired:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from hashlib import sha256
 from itertools import product
@@ -20,11 +20,12 @@ from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.limits import list_limits
-from fedsim.analysis.results.methods import Preparation
+from fedsim.analysis.results.methods import Method, Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
+from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import WARM_START, get_probed_rule, get_subject, is_held_out_score
@@ -33,12 +34,14 @@ from fedsim.metrics.limits import ISOLATION, read_limits
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.missing_tenths import describe_tenth
-from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.privacy.description import describe_units_of_epsilon
 
 GENERAL = ""
 NOT_TUNED = "Not tuned. For a fair comparison, add `tune: {budget: 24}` to the scenario."
+MARGIN = "Tuning margin: an allowance for what more tuning could gain. A method is beaten only if it trails by more."
+UNKNOWN = "unknown"
 ZERO_GAP = (
     "a gap of 0 means that the last `spectral_window` rounds did not connect all clients, for example because one was "
     "absent throughout; the others may still mix, as isolated_fraction and consensus_distance show"
@@ -311,8 +314,15 @@ def _megabytes(results: Results, label: str) -> str:
     return choose_digits(mean).format(mean) if isfinite(mean) else ""
 
 
-def _verdict(results: Results, label: str) -> str:
-    return (results.methods[label].preparation or Preparation()).verdict.partition(",")[0]
+def describe_margin(method: Method, metrics: Collection[str] = ()) -> str:
+    """Return a method's tuning margin, with its metric unless that is the only one shown, or else why it has none."""
+    if (margin := method.margin) is not None:
+        text = choose_digits(margin.value, margin.metric).format(margin.value)
+        return text if {*metrics} <= {margin.metric} else f"{text} ({get_display_name(margin.metric)})"
+    preparation = method.preparation or Preparation()
+    if not preparation.trials or preparation.verdict in (ALL_DIVERGED, NOT_LEARNED):
+        return preparation.verdict
+    return UNKNOWN
 
 
 ANSWER_COLUMNS: dict[str, Callable[[Results, str], str]] = {
@@ -321,7 +331,6 @@ ANSWER_COLUMNS: dict[str, Callable[[Results, str], str]] = {
     "variance": _variance,
     "update error": _update_error,
     "MB sent": _megabytes,
-    "tuning": _verdict,
 }
 """By heading. A column without any cell is left out."""
 

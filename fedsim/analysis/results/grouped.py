@@ -14,7 +14,7 @@ from math import nan
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.results.methods import Method
+from fedsim.analysis.results.methods import Method, TuningMargin
 from fedsim.analysis.results.paired_statistics import Paired
 from fedsim.analysis.results.run_grouping import label_groups
 from fedsim.analysis.results.run_set import (
@@ -55,6 +55,16 @@ def reduce_curve(curve: Series, how: Reduction, last: int = 1) -> float:
     return float(trained[-count:].mean())
 
 
+def find_margin(runs: Iterable[RecordedRun]) -> TuningMargin | None:
+    """Return a method's tuning margin, according to the plan of its latest run."""
+    latest_first = sorted(runs, key=lambda run: run.row.started, reverse=True)
+    return next((run.entry.margin for run in latest_first if run.entry and run.entry.preparation), None)
+
+
+def _describe_method(name: str, style: int, runs: Sequence[RecordedRun]) -> Method:
+    return Method(name, style, find_preparation(runs), margin=find_margin(runs))
+
+
 @dataclass(frozen=True)
 class Results:
     """Runs in groups that differ only in the seed.
@@ -86,7 +96,7 @@ class Results:
     @classmethod
     def from_names(cls, runs: RunSet, groups: Mapping[str, Sequence[RecordedRun]], last: int) -> Results:
         """Take groups that are labeled with their names, for a view that marks stand-ins."""
-        described = {name: Method(name, preparation=find_preparation(group)) for name, group in groups.items()}
+        described = {name: _describe_method(name, 0, group) for name, group in groups.items()}
         return cls(runs, groups, last=last, any_data=True, described=described)
 
     @cached_property
@@ -116,9 +126,7 @@ class Results:
         uses = Counter(names.values())
         names = {label: name if uses[name] == 1 else label for label, name in names.items()}
         styles = self.runs.choose_styles(names.values())
-        return {
-            label: Method(name, styles[name], find_preparation(self.groups[label])) for label, name in names.items()
-        }
+        return {label: _describe_method(name, styles[name], self.groups[label]) for label, name in names.items()}
 
     @property
     def titles(self) -> dict[str, str]:
@@ -215,7 +223,18 @@ class Results:
     def compare(self, metric: str, how: Reduction | None = None) -> Paired:
         """Return the groups' means and their paired differences to the baseline."""
         values = {label: self.read_values(metric, label, how) for label in self.groups}
-        return Paired(values, self.baseline or next(iter(self.groups)))
+        paired = Paired(values, self.baseline or next(iter(self.groups)))
+        is_final = (how or self.runs.define(metric).over_rounds) == "final"
+        return self.add_margins(paired, metric) if is_final else paired
+
+    def get_margins(self, metric: str) -> dict[str, float]:
+        """Return the tuning margins that apply to a metric's final values, by label."""
+        margins = {label: method.margin for label, method in self.methods.items()}
+        return {label: margin.value for label, margin in margins.items() if margin and margin.metric == metric}
+
+    def add_margins(self, paired: Paired, metric: str) -> Paired:
+        """Let the differences between a metric's final values allow for what more tuning could gain."""
+        return replace(paired, margins=self.get_margins(metric), better=self.runs.catalog.define(metric).better)
 
     def compute_band(
         self, metric: str, label: str, kind: str = "ci", max_points: int | None = None, *, smooth: bool = False

@@ -6,7 +6,7 @@ Bold, marks, speed-ups and ranks compare *rivals*: cells that differ only in the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import isfinite, nan
 from typing import Literal, get_args
@@ -14,13 +14,15 @@ from typing import Literal, get_args
 import numpy as np
 
 from fedsim.analysis.results.facts import GENERAL, Settings, list_caveats
-from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.grouped import Results, find_margin
 from fedsim.analysis.results.measures import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
 from fedsim.analysis.results.paired_statistics import (
+    ADVICE,
     CONFIDENCE_LEVEL,
     Paired,
     PairedRounds,
     compute_t_confidence_interval,
+    is_within_margin,
 )
 from fedsim.analysis.results.run_set import (
     METHOD,
@@ -98,6 +100,9 @@ class Cell:
     """The number of seeds that a complete cell has."""
     marks: Mapping[str, str] = field(default_factory=dict)
     """As in `RunSet.list_marks`."""
+    margin: float | None = None
+    """The method's tuning margin, if it applies to these values."""
+    is_within_margin: bool = False
 
     @property
     def values(self) -> dict[int, float]:
@@ -119,6 +124,11 @@ class Cell:
     def is_significant(self) -> bool:
         """Whether the paired difference to the baseline is significant after Holm's correction."""
         return self.p_holm < 1 - CONFIDENCE_LEVEL
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether the difference is significant, and exceeds the loser's tuning margin."""
+        return self.is_significant and not self.is_within_margin
 
     @property
     def share_lost(self) -> float:
@@ -204,7 +214,9 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     ]
     for row, own in zip(rows, cells, strict=True):
         for column, cell in zip(columns, own, strict=True):
-            cell.marks = runs.list_marks(column.measure.metric, picked.get((*row, *column.place), {}).values())
+            members = picked.get((*row, *column.place), {}).values()
+            cell.marks = runs.list_marks(column.measure.metric, members)
+            cell.margin = _find_margin(column.measure, members)
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
     table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
     baseline = _compare_rivals(table, groups)
@@ -217,6 +229,12 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         list_caveats(table.settings, *budgets, *(measure.metric for measure in measures), *update_error, GENERAL)
     )
     return table
+
+
+def _find_margin(measure: Measure, runs: Iterable[RecordedRun]) -> float | None:
+    margin = find_margin(runs)
+    is_final = measure.budget is None and measure.target is None
+    return margin.value if is_final and margin and margin.metric == measure.metric else None
 
 
 def _split_by_setting(
@@ -397,7 +415,9 @@ def _rank_cells(cells: Sequence[Cell], better: str | None) -> None:
 
 
 def _test_against(baseline: str, cells: Mapping[str, Cell], measure: Measure) -> None:
-    paired = Paired({name: cell.values for name, cell in cells.items()}, baseline)
+    margins = {name: cell.margin or 0.0 for name, cell in cells.items()}
+    values = {name: cell.values for name, cell in cells.items()}
+    paired = Paired(values, baseline, margins=margins, better=measure.better)
     if measure.target is not None:
         complete = {name: {} if cell.share_lost else cell.values for name, cell in cells.items()}
         reached = {
@@ -408,9 +428,17 @@ def _test_against(baseline: str, cells: Mapping[str, Cell], measure: Measure) ->
         cell = cells[name]
         cell.p_value = difference.p_value
         cell.p_holm = paired.p_holm[name]
+        cell.is_within_margin = is_within_margin(difference)
         cell.is_worse = measure.better == ("lower" if difference.mean > 0 else "higher")
         if measure.target is not None and difference.count and cell.mean:
             cell.speedup = cells[baseline].mean / cell.mean
+
+
+def _name_cells_within_margin(table: MainTable) -> Iterator[str]:
+    for row, cells in zip(table.rows, table.cells, strict=True):
+        for column, cell in zip(table.columns, cells, strict=True):
+            if cell.is_significant and cell.is_within_margin:
+                yield ", ".join((*row, *column.place))
 
 
 def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str]:
@@ -427,11 +455,16 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     table.notes.insert(0, f"{shown[0].upper()}{shown[1:]}: {statistic}.")
     if options.bold and any(cell.is_best for cell in cells):
         yield "Bold: the best mean."
-    if options.marks and any(cell.is_significant for cell in cells):
+    if options.marks and any(cell.is_decided for cell in cells):
         relation = "better than" if all(c.measure.better or c.is_extra for c in table.columns) else "differs from"
         meanings = {False: f"*: {relation} {baseline}", True: f"{WORSE}: worse than {baseline}"}
-        used = "; ".join(meanings[is_worse] for is_worse in sorted({c.is_worse for c in cells if c.is_significant}))
-        yield f"{used} (paired t-test, Holm's correction, p < {1 - CONFIDENCE_LEVEL:.2g})."
+        used = "; ".join(meanings[is_worse] for is_worse in sorted({c.is_worse for c in cells if c.is_decided}))
+        test = f"paired t-test, Holm's correction, p < {1 - CONFIDENCE_LEVEL:.2g}"
+        if any(cell.margin is not None for cell in cells):
+            test += "; the difference exceeds the loser's tuning margin"
+        yield f"{used} ({test})."
+    if options.marks and (undecided := [*_name_cells_within_margin(table)]):
+        yield f"Only a tuning margin leaves {'; '.join(undecided)} undecided against {baseline}; {ADVICE}."
     if any(isfinite(cell.speedup) for cell in cells):
         yield f"×: the speed-up over {baseline}."
     if any(cell.problems[UNREACHED] for cell in cells):

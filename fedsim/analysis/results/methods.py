@@ -38,6 +38,14 @@ class Preparation:
 
 
 @dataclass(frozen=True)
+class TuningMargin:
+    """An allowance for what more tuning could still gain, in the unit of the `metric` that scored the trials."""
+
+    metric: str
+    value: float
+
+
+@dataclass(frozen=True)
 class Method:
     """A method as every view shows it.
 
@@ -46,12 +54,14 @@ class Method:
     style : the number that selects its color and dash.
     preparation : None if no comparison has recorded one.
     conditions : what it does not share with its rivals, such as "different data".
+    margin : None if it is unknown.
     """
 
     name: str
     style: int = 0
     preparation: Preparation | None = None
     conditions: str = ""
+    margin: TuningMargin | None = None
 
     @property
     def title(self) -> str:

@@ -11,7 +11,7 @@ A non-finite value marks a run that failed or diverged, and is ignored. `count` 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from functools import cached_property
 from math import ceil, comb, isnan, nan, sqrt
 
@@ -22,6 +22,8 @@ Values = Sequence[float] | npt.NDArray[np.float64]
 CONFIDENCE_LEVEL = 0.95
 ROUNDING = 1e-9
 """Differences whose spread is at most this share of their mean are equal except for rounding."""
+ADVICE = "a larger `tune.budget` may decide it"
+"""What to do about a difference that only a tuning margin leaves undecided."""
 MAX_RUNS_FOR_EXACT_TEST = 40
 """The log-rank test enumerates all permutations for up to this many runs in both groups together."""
 
@@ -68,6 +70,44 @@ class PairedDifference(ConfidenceInterval):
         if self.low > 0:
             return "above"
         return "below" if self.high < 0 else ""
+
+
+@dataclass(frozen=True)
+class TunedDifference(PairedDifference):
+    """A difference that more tuning could still lower by `down`, or raise by `up`. Its interval ignores that."""
+
+    down: float
+    up: float
+
+    @property
+    def with_margins(self) -> PairedDifference:
+        """The interval, extended by what more tuning could change."""
+        return PairedDifference(self.mean, self.low - self.down, self.high + self.up, self.count, self.p_value)
+
+    @property
+    def sign_if_significant(self) -> str:
+        """A method counts as beaten only if its loss exceeds its margin at the near end of the interval."""
+        return self.with_margins.sign_if_significant
+
+
+def allow_for_tuning(difference: PairedDifference, own: float, other: float, better: str | None) -> PairedDifference:
+    """Add the tuning margins of a method and of the `other` one, which is subtracted, to their difference.
+
+    >>> lead = PairedDifference(0.03, 0.01, 0.05, 10, 0.01)
+    >>> [allow_for_tuning(lead, *margins, "higher").sign_if_significant for margins in ((0.02, 0), (0, 0.02))]
+    ['above', '']
+    """
+    if better is None or not (own or other):
+        return difference
+    if better == "higher":
+        return TunedDifference(*astuple(difference), down=other, up=own)
+    return TunedDifference(*astuple(difference), down=own, up=other)
+
+
+def is_within_margin(difference: PairedDifference) -> bool:
+    """Return whether only a tuning margin leaves a difference undecided."""
+    excludes_zero = not difference.has_no_spread and (difference.low > 0 or difference.high < 0)
+    return excludes_zero and not difference.sign_if_significant
 
 
 def compute_t_critical_value(count: int, level: float = CONFIDENCE_LEVEL) -> float:
@@ -159,6 +199,9 @@ class Paired:
     baseline: str
     level: float = field(default=CONFIDENCE_LEVEL, kw_only=True)
     """The confidence of the differences' intervals."""
+    margins: Mapping[str, float] = field(default_factory=dict, kw_only=True)
+    """The tuning margins that apply to these numbers, in the direction of `better`."""
+    better: str | None = field(default=None, kw_only=True)
 
     @cached_property
     def intervals(self) -> dict[str, ConfidenceInterval]:
@@ -187,16 +230,16 @@ class Paired:
         }
         if better:
             for label in rivals:
-                sides = {
-                    other.sign_if_significant for other in Paired(rivals, label, level=self.level).differences.values()
-                }
+                others = replace(self, values=rivals, baseline=label).differences.values()
+                sides = {other.sign_if_significant for other in others}
                 if sides == {"below" if better == "higher" else "above"}:
                     return label
         return None
 
     def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
         own, baseline = ([self.values[name][seed] for seed in seeds] for name in (label, self.baseline))
-        return paired_difference(own, baseline, self.level)
+        difference = paired_difference(own, baseline, self.level)
+        return allow_for_tuning(difference, self.margins.get(label, 0), self.margins.get(self.baseline, 0), self.better)
 
 
 @dataclass(frozen=True)

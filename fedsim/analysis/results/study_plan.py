@@ -8,10 +8,11 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from math import inf
 from pathlib import Path
 from typing import Any
 
-from fedsim.analysis.results.methods import Preparation
+from fedsim.analysis.results.methods import Preparation, TuningMargin
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.run_folder.discovery import PLAN_FILE, REPLACED_KEY, read_replaced_runs
 from fedsim.store.database import Store
@@ -38,6 +39,7 @@ class PlanEntry:
     metric, target : the main metric and the target, as in "test_accuracy=0.9", if the user has named them.
     is_recorded : whether a card's record stands in for the run.
     tuned_in : the card whose tuning chose the method's settings, if that is another.
+    margin : the method's tuning margin. The file has it beside the preparation, where earlier releases ignore it.
     """
 
     method: str
@@ -52,6 +54,7 @@ class PlanEntry:
     target: str = ""
     is_recorded: bool = False
     tuned_in: str = ""
+    margin: TuningMargin | None = None
 
     @property
     def name(self) -> str:
@@ -71,11 +74,14 @@ def read_plan(study: Path) -> dict[str, PlanEntry]:
 def parse_plan(content: bytes, path: Path) -> dict[str, PlanEntry]:
     """Return the entries in the content of a plan's file. Raise one of `PLAN_ERRORS` if it is damaged."""
     plan = PLAN_FORMAT.upgrade(json.loads(content), path)
-    prepared: dict[str, Preparation] = {}
+    shared: dict[str, dict[str, Any]] = {}
     for method in plan.get("preparations", ()):
         preparation = Preparation(**method["of"] | {"trials": tuple(method["of"]["trials"])})
-        prepared |= dict.fromkeys(method["folders"], preparation)
-    return {folder: PlanEntry(**entry, preparation=prepared.get(folder)) for folder, entry in plan["runs"].items()}
+        margin = TuningMargin(**method["margin"]) if "margin" in method else None
+        if margin and not 0 <= margin.value < inf:
+            raise ValueError(f"a tuning margin cannot be {margin.value}")
+        shared |= {folder: {"preparation": preparation, "margin": margin} for folder in method["folders"]}
+    return {folder: PlanEntry(**entry, **shared.get(folder, {})) for folder, entry in plan["runs"].items()}
 
 
 def read_stored_plan(store: Store, hash: str) -> dict[str, PlanEntry]:
@@ -98,10 +104,12 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
     preparations: dict[int, dict[str, Any]] = {}
     for folder, entry in {**entries, **earlier}.items():
         runs[folder] = {name: value for name, value in vars(entry).items() if value or name not in _OPTIONAL_FIELDS}
-        del runs[folder]["preparation"]
+        del runs[folder]["preparation"], runs[folder]["margin"]
         if entry.preparation is not None:
             shared = preparations.setdefault(id(entry.preparation), {"of": vars(entry.preparation), "folders": []})
             shared["folders"].append(folder)
+            if entry.margin is not None:
+                shared["margin"] = vars(entry.margin)
     plan = {KEY: PLAN_FORMAT.version, "runs": runs, "preparations": [*preparations.values()]}
     if replaced := read_replaced_runs(study):
         plan[REPLACED_KEY] = sorted(replaced)

@@ -65,7 +65,7 @@ def build_summary_table(
     main, *others = card.shown_columns
     others += comparison._results.runs.list_update_error(card.shown_columns)
     at = None if card.columns else card.claims[0].at
-    paired = _pair(comparison, main, at)
+    paired = pair_values(comparison, main, at)
     title = f"{setting or 'Results'} (mean ± 95 %): {_name_winner(card, comparison, paired)}"
     table = build_paired_table(title, paired, _name_rows(card, comparison), ["difference"])
     first = _name_column(card, main) + ("" if at is None else f" (round: {at})")
@@ -93,7 +93,7 @@ def build_difference_tables(card: Card, comparisons: Mapping[str, ComparisonStat
             continue
         columns = {"": [*names.values()]}
         for setting, comparison in comparisons.items():
-            differences = _pair(comparison, metric).differences.values()
+            differences = pair_values(comparison, metric).differences.values()
             if any(difference.count for difference in differences):
                 columns[setting or "difference"] = [*map(format_difference_with_interval, differences)]
         if len(columns) > 1:
@@ -106,8 +106,10 @@ def name_level(card: Card) -> str:
     return "[95 %, simultaneous]" if card.intervals == "simultaneous" else "[95 %]"
 
 
-def _pair(comparison: ComparisonStatistics, metric: str, at: RoundSelector = None) -> Paired:
-    return comparison._pair(partial(read_values, comparison, metric, at=at))
+def pair_values(comparison: ComparisonStatistics, metric: str, at: RoundSelector = None) -> Paired:
+    """Pair the entries' values. Final values get the tuning margins that apply to them."""
+    paired = comparison._pair(partial(read_values, comparison, metric, at=at))
+    return comparison._results.add_margins(paired, metric) if at is None else paired
 
 
 def _name_rows(card: Card, comparison: ComparisonStatistics) -> dict[str, str]:

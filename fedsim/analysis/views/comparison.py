@@ -9,9 +9,23 @@ from typing import TYPE_CHECKING
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
 from fedsim.analysis.results.digits import format_number
-from fedsim.analysis.results.facts import ANSWER_COLUMNS, GENERAL, describe_variance, list_caveats, list_chart_caveats
+from fedsim.analysis.results.facts import (
+    ANSWER_COLUMNS,
+    GENERAL,
+    MARGIN,
+    describe_margin,
+    describe_variance,
+    list_caveats,
+    list_chart_caveats,
+)
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, compute_median_rounds_to_target
+from fedsim.analysis.results.paired_statistics import (
+    CONFIDENCE_LEVEL,
+    Paired,
+    PairedDifference,
+    compute_median_rounds_to_target,
+    is_within_margin,
+)
 from fedsim.analysis.results.run_set import note_training_examples
 from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
@@ -27,7 +41,7 @@ from fedsim.analysis.views.table import (
     name_difference,
 )
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
-from fedsim.analysis.views.verdict import state_verdict
+from fedsim.analysis.views.verdict import pair_with_margins, state_verdict
 from fedsim.core.wording import pluralize
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
 from fedsim.metrics.doubts import get_probed_rule
@@ -44,7 +58,7 @@ if TYPE_CHECKING:
 _PAIRING = (
     "Mean over seeds with 95% confidence interval. Runs are paired by their seeds, and "
     "p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
-    "the adjusted p is below 0.05."
+    "the adjusted p is below 0.05, and that the difference exceeds the loser's tuning margin, if it has one."
 )
 MAX_PANELS = 6
 _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
@@ -64,6 +78,10 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
     for label, name in results.titles.items():
         if excluded := results.describe_excluded(label):
             notes = (*notes, f"{name}: of its runs, {excluded}; the mean leaves them out.")
+    margins = [describe_margin(method, [main.metric]) for method in results.methods.values()]
+    columns["tuning" if comparison.tuning is None else "tuning margin"] = margins
+    if results.get_margins(main.metric):
+        notes = (MARGIN, *notes)
     if any(columns["variance"]):
         notes = (describe_variance(results), *notes)
     table = add_columns(
@@ -76,7 +94,8 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
 
 def build_details(comparison: ComparisonStatistics) -> list[Table]:
     """Return all tables besides the answer."""
-    others = build_choices_table({"": comparison._results}), build_failed_or_empty_runs_table(comparison)
+    choices = build_choices_table({"": comparison._results}, with_verdicts=True)
+    others = choices, build_failed_or_empty_runs_table(comparison)
     return [*build_comparison_tables(comparison), *filter(None, others)]
 
 
@@ -236,7 +255,7 @@ def find_significantly_best_strategy(comparison: ComparisonStatistics, measure: 
         sections = [run.get_summary_section("privacy") for run in comparison._results.runs.runs]
         if len({(privacy.get("neighbors"), privacy.get("delta")) for privacy in sections if privacy}) > 1:
             return None
-    paired = comparison._pair(partial(comparison.values, measure))
+    paired = pair_with_margins(comparison, measure)
     return replace(paired, level=CONFIDENCE_LEVEL).find_winner(measure.better_direction)
 
 
@@ -273,7 +292,7 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     main = next((measures[name] for name in scores if name in measures), None)
     if main is not None:
         plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
-    paired = None if main is None else comparison._pair(partial(comparison.values, main))
+    paired = None if main is None else pair_with_margins(comparison, main)
     return arrange_panels(results, plots, paired, comparison._budget_metric, band)
 
 
@@ -332,6 +351,12 @@ def build_differences_table(results: Results, metric: str, paired: Paired, perce
         _PAIRING, paired, results.titles, shown, write=partial(format_interval, metric=metric, percent=percent)
     )
     decided = [label for label, p in paired.p_holm.items() if is_tested and p < 1 - CONFIDENCE_LEVEL]
-    sides = {label: _SIDES[paired.differences[label].sign_if_significant] for label in decided}
+    sides = {label: _name_side(paired.differences[label]) for label in decided}
     table = replace(table, header=("Method", subject, *table.header[2:]))
     return add_columns(table, {"": [sides.get(label, "") for label in paired.values]})
+
+
+def _name_side(difference: PairedDifference) -> str:
+    if is_within_margin(difference):
+        return "within the tuning margin; a larger budget may decide it"
+    return _SIDES[difference.sign_if_significant]

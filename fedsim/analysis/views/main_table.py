@@ -48,7 +48,7 @@ def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
         return CellText(note=note)
     digits = _choose_digits(table, column, cell.mean)
     mark = ""
-    if table.options.marks and cell.is_significant:
+    if table.options.marks and cell.is_decided:
         mark = WORSE if cell.is_worse else "*"
     if cell.stand_in:
         mark += "†"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -9,39 +10,54 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.digits import choose_digits
-from fedsim.analysis.results.facts import Settings
+from fedsim.analysis.results.facts import UNKNOWN, Settings, describe_margin
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.results.methods import Preparation, add_setting
-from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult, describe_verdict
+from fedsim.analysis.results.methods import Method, Preparation, add_setting
+from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult, describe_outcome
 from fedsim.analysis.views.chart import Tile, TileMap, label_positions
 from fedsim.analysis.views.table import Table, format_hyperparameter_value
 from fedsim.metrics.registry import higher_is_better
 
 
+def _list_prepared_methods(settings: Settings) -> dict[str, Method]:
+    methods = ((setting, method) for setting, results in settings.items() for method in results.methods.values())
+    return {add_setting(method.name, setting): method for setting, method in methods if method.preparation}
+
+
 def list_preparations(settings: Settings) -> dict[str, Preparation]:
     """Return how each method was prepared in each setting, as far as that is known."""
-    methods = ((setting, method) for setting, results in settings.items() for method in results.methods.values())
-    return {add_setting(method.name, setting): method.preparation for setting, method in methods if method.preparation}
+    return {name: one.preparation for name, one in _list_prepared_methods(settings).items() if one.preparation}
 
 
-def build_choices_table(settings: Settings) -> Table | None:
-    """Return each method's trials, chosen values and verdict, or None if none was tuned."""
+def build_choices_table(settings: Settings, *, with_verdicts: bool = False) -> Table | None:
+    """Return each method's trials, chosen values and tuning margin, or None if none was tuned."""
+    methods = _list_prepared_methods(settings)
     prepared = list_preparations(settings)
     users: dict[str, list[str]] = {}
     for name, one in prepared.items():
         if one.trials:
             users.setdefault(one.chosen_by, []).append(name)
+    if not users:
+        return None
     criteria = [f"for {' and '.join(names)}, by {text}" if k else text for k, (text, names) in enumerate(users.items())]
-    rows = tuple((name, *_format_cells(one)) for name, one in prepared.items())
-    header = ("", "runs", "chosen", "verdict")
-    return Table(f"Tuned by {'; '.join(criteria)}", header, rows, prose=2) if criteria else None
+    columns = {
+        "": [*prepared],
+        "runs": [_count_runs(one) for one in prepared.values()],
+        "chosen": [one.trials[0]["values"] if one.trials else "" for one in prepared.values()],
+    }
+    margins = [describe_margin(method) for method in methods.values()]
+    # Without a margin, only the verdict shows that a choice lies at the edge of its grid.
+    if with_verdicts or UNKNOWN in margins:
+        columns["verdict"] = [one.verdict for one in prepared.values()]
+    columns["tuning margin"] = margins
+    return replace(Table.from_columns(f"Tuned by {'; '.join(criteria)}", columns), prose=len(columns) - 2)
 
 
-def _format_cells(one: Preparation) -> tuple[str, str, str]:
+def _count_runs(one: Preparation) -> str:
     runs = sum(len(trial["runs"]) for trial in one.trials)
-    diverged = sum(trial["score"] == "diverged" for trial in one.trials)
-    count = f"{runs} ({diverged} diverged)" if diverged else str(runs)
-    return count, one.trials[0]["values"] if one.trials else "", one.verdict
+    lost = Counter(trial["score"] for trial in one.trials if trial["score"] in ("diverged", "failed"))
+    notes = ", ".join(f"{count} {kind}" for kind, count in lost.items())
+    return f"{runs} ({notes})" if notes else str(runs)
 
 
 def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:
@@ -75,11 +91,10 @@ def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
     axes = [*map(label_positions, keys, texts), label_positions("", [])]
     notes = (
         f"score: {tuning.selection_metric_text}",
-        "a stronger color is better; ×: diverged; framed: chosen",
-        "a cell shows its best trial's mean, and a search chooses among the trials to which it gave the most seeds",
-        "a race keeps its starting values unless they are clearly beaten",
+        "a stronger color is better; ×: diverged or failed; framed: chosen",
+        "a cell shows its best trial's mean; seeds differ in difficulty, so the chosen cell need not have the best",
     )
-    return TileMap(f"{name}: {describe_verdict(tuning, label)}", axes[0], axes[1], tiles, notes)
+    return TileMap(f"{name}: {describe_outcome(tuning, label)}", axes[0], axes[1], tiles, notes)
 
 
 def _list_ticks(values: Sequence[Any]) -> list[Any]:

@@ -1,21 +1,33 @@
-"""Say in one sentence what a comparison's seeds decide. Bonferroni's correction makes its intervals hold together."""
+"""Say what a comparison's seeds decide. Bonferroni's correction makes its intervals simultaneous."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
 from fedsim.analysis.results.compared import ComparisonMetric, ComparisonStatistics
-from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, Paired, PairedDifference
+from fedsim.analysis.results.paired_statistics import (
+    ADVICE,
+    CONFIDENCE_LEVEL,
+    Paired,
+    PairedDifference,
+    is_within_margin,
+)
 from fedsim.analysis.views.cells import format_difference_with_interval
 
-TOGETHER = "95 % intervals that hold together"
+INTERVALS = "simultaneous 95 % intervals"
 
 
 def widen(paired: Paired, count: int) -> Paired:
     """Return the differences with intervals of which `count` hold together."""
     return replace(paired, level=1 - (1 - CONFIDENCE_LEVEL) / max(1, count))
+
+
+def pair_with_margins(comparison: ComparisonStatistics, measure: ComparisonMetric) -> Paired:
+    """Return a metric's paired differences, with the tuning margins that apply to it."""
+    paired = comparison._pair(partial(comparison.values, measure))
+    return comparison._results.add_margins(paired, measure.metric) if measure.reduction == "final" else paired
 
 
 def judge(difference: PairedDifference, better: str | None, num_seeds: int) -> str:
@@ -41,17 +53,37 @@ def state_verdict(comparison: ComparisonStatistics, measure: ComparisonMetric) -
         run.get_value("stop.target") for run in results.runs.runs
     ):
         return f"Runs stop at the target, so these final values decide nothing against {baseline}."
-    paired = widen(comparison._pair(partial(comparison.values, measure)), len(comparison.labels) - 1)
+    paired = widen(pair_with_margins(comparison, measure), len(comparison.labels) - 1)
     sides: dict[str, list[str]] = {"better": [], "worse": [], "": []}
+    within_margin = []
     for label, difference in paired.differences.items():
         text = f"{results.titles[label]} ({format_difference_with_interval(difference, measure.metric)})"
         sides[judge(difference, measure.better_direction, num_seeds)].append(text)
-    undecided = sides.pop("")
+        if is_within_margin(difference) and difference.count == num_seeds:
+            within_margin.append(text)
+    has_others = len(sides.pop("")) > len(within_margin)
     clauses = [f"{_begin_clause(names)} {side} than {baseline}" for side, names in sides.items() if names]
-    if not clauses:
-        return f"With {TOGETHER}, the seeds decide nothing against {baseline}."
-    rest = "; the seeds do not decide the rest" if undecided else ""
-    return f"With {TOGETHER}, {', and '.join(clauses)}{rest}."
+    if clauses:
+        rest = "; the seeds do not decide the rest" if has_others and not within_margin else ""
+        sentences = [f"With {INTERVALS}, {', and '.join(clauses)}{rest}."]
+    elif within_margin:
+        sentences = [f"With {INTERVALS}, nothing is decided against {baseline}."]
+    else:
+        sentences = [f"With {INTERVALS}, the seeds decide nothing against {baseline}."]
+    if within_margin:
+        sentences.append(f"{_begin_clause(within_margin)} undecided only because of a tuning margin; {ADVICE}.")
+        if clauses and has_others:
+            sentences.append("The seeds do not decide the rest.")
+    return " ".join([*sentences, *describe_missing_margins(results.titles, paired.margins)])
+
+
+def describe_missing_margins(names: Mapping[str, str], margins: Collection[str]) -> list[str]:
+    """Return the sentence that limits a verdict to the given settings, if some method has no margin."""
+    missing = [name for label, name in names.items() if label not in margins]
+    if not missing:
+        return []
+    whose = f" of {', '.join(missing)}" if margins else ""
+    return [f"This holds for the given settings{whose}."]
 
 
 def _begin_clause(names: Sequence[str]) -> str:

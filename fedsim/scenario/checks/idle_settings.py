@@ -1,4 +1,4 @@
-"""Find the shares that round to no client, the rounds after the end of the run, and rates of 0."""
+"""Find the shares that round to no client, the rounds after the end of the run, and rates that are 0 or rise."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.data.partitions.label_noise import LabelNoise
 from fedsim.data.partitions.label_swap import LabelSwap
 from fedsim.models.lora.config import TwoLevelRanks
+from fedsim.optimizers.schedules.cosine import Cosine
+from fedsim.optimizers.schedules.linear import Linear
 from fedsim.optimizers.schedules.step import Step
 from fedsim.optimizers.server.amplify import Amplify
 from fedsim.participation.devices import Devices
@@ -180,6 +182,18 @@ def find_rounds_at_zero_rate(scenario: Scenario) -> ProblemIterator:
     if find_zero_rate(scenario, 1) is None and (zero := find_zero_rate(scenario, scenario.rounds)) is not None:
         first = rounds[bisect_left(rounds, True, key=lambda round: find_zero_rate(scenario, round) is not None)]
         yield zero[0], f"the learning rate is 0 from round {first:,} of {scenario.rounds:,}; {zero[1]}"
+
+
+def find_rising_schedules(scenario: Scenario) -> ProblemIterator:
+    """Yield (key path, warning) for each decay whose `min` is above the rate at which it starts."""
+    decays: dict[Key, tuple[object, float]] = {("client", "schedule"): (scenario.client.schedule, scenario.client.lr)}
+    if (rule := scenario.strategy.rule) is not None:
+        section = ("strategy",) if rule is scenario.strategy else ("strategy", "inner")
+        decays[*section, "server_schedule"] = rule.server_schedule, rule.server_lr
+    for path, (schedule, rate) in decays.items():
+        if isinstance(schedule, Cosine | Linear) and schedule.min > rate:
+            text = f"the learning rate {rate:g} is below this `min`, so the schedule raises it to {schedule.min:g}"
+            yield (*path, "min"), f"{text}; for a decay, lower `min`"
 
 
 def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:

@@ -24,6 +24,7 @@ from fedsim.scenario.checks.idle_settings import (
     find_empty_shares,
     find_late_rounds,
     find_replaced_by_groups,
+    find_rising_schedules,
     find_rounds_at_zero_rate,
     list_trace_clocks,
 )
@@ -170,6 +171,7 @@ def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], s
     yield from find_late_rounds(scenario)
     yield from find_draws_of_absent_groups(scenario)
     yield from find_rounds_at_zero_rate(scenario)
+    yield from find_rising_schedules(scenario)
     if scenario.num_clients is not None and not scenario.pooled:
         yield from find_empty_shares(scenario, scenario.num_clients)
 

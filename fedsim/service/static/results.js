@@ -48,12 +48,12 @@ function renderTuning({ title, methods, stored, commands }) {
   const links = (runs) => runs.filter((id) => stored.includes(id)).flatMap((id) => [" ", h("a", { href: `#/runs/${id}` }, "open")]);
   const line = ({ values, score, runs }) => h("tr", {}, h("th", { scope: "row" }, values), h("td", {}, score), h("td", {}, String(runs.length), links(runs)));
   const head = () => h("thead", {}, h("tr", {}, ["Trial, the chosen first", "Score", "Seeds"].map((text) => h("th", { scope: "col" }, text))));
-  function method({ cells: [name, runs, chosen, verdict], trials }) {
-    if (!trials.length) return h("p", {}, `${name}: ${verdict}`);
+  function method({ cells: [name, runs, chosen, , margin], trials }) {
+    if (!trials.length) return h("p", {}, `${name}: ${margin}`);
     const table = h("table", {}, head(), h("tbody", {}, trials.map(line)));
     const run = trials.flatMap((trial) => trial.runs).filter((id) => stored.includes(id)).slice(0, 200);
     const compare = run.length > 0 && h("p", {}, h("a", { href: `#/compare?${buildQuery({ run })}` }, "Compare these trials"));
-    return h("details", {}, h("summary", {}, `${name}: ${chosen} (runs: ${runs}; ${verdict})`), compare, h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Trials of ${name}` }, table));
+    return h("details", {}, h("summary", {}, `${name}: ${chosen} (runs: ${runs}; tuning margin: ${margin})`), compare, h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Trials of ${name}` }, table));
   }
   const hints = commands.map((command) => h("p", { className: "quiet" }, "For the trials' curves, run ", h("code", {}, command)));
   return [h("div", { id: "tuning" }, h("h3", {}, title), methods.map(method), hints)];

@@ -22,7 +22,7 @@ from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.participation import do_runs_differ_in_participants
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
-from fedsim.analysis.tuning import GridSearchResults, describe_preparation, summarize_tuning
+from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin, summarize_tuning
 from fedsim.core import ScenarioError, Strategy
 from fedsim.core.behaviors import FORMATS, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
@@ -60,6 +60,7 @@ from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.execution.stored_runs import find_study_from_older_release
 from fedsim.study.execution.workers import WorkerPool, validate_runs_in_worker
+from fedsim.study.tuning.failures import name_trial
 from fedsim.study.tuning.held_out import SplitFixer
 from fedsim.study.tuning.optimized_metric import (
     check_metric_is_reported,
@@ -70,7 +71,7 @@ from fedsim.study.tuning.optimized_metric import (
 from fedsim.study.tuning.planning import TuningGrid, build_tuning_grid, free_default_options
 from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as, find_stored_tuning, note_tuning
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
-from fedsim.study.tuning.tuning_runs import TuningProgress, name_trial, run_searches
+from fedsim.study.tuning.tuning_runs import TuningProgress, run_searches
 from fedsim.system.signals import StopSignals, get_stop_signals
 
 log = logging.getLogger(__name__)
@@ -502,7 +503,8 @@ def _record_plan(
         if place not in prepared:
             prepared[place] = describe_preparation(label, run.scenario.strategy, part.tuning)
         entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == plan.baseline)
-        entries[folder.name] = replace(entry, metric=plan.metric or "", target=target, preparation=prepared[place])
+        entry = replace(entry, preparation=prepared[place], margin=get_margin(part.tuning, label))
+        entries[folder.name] = replace(entry, metric=plan.metric or "", target=target)
     write_plan(study, entries)
     return styles
 

@@ -3,6 +3,7 @@
 Releases up to 0.6 used the pattern search, let each seed split off another test set, scored all methods by one metric,
 and tuned the rates of named settings. Release 0.5 also tuned every option that an entry wrote at its default.
 Releases up to 0.8 tuned options that have no effect. Releases up to 0.9 chose their default metric in another way.
+Releases up to 0.10 raced by default.
 """
 
 from __future__ import annotations
@@ -68,6 +69,8 @@ def _read_note(folder: Path) -> StoredTuning | None:
     # This is the migration of a folder without the note.
     if earlier := [one for one in behaviors if not one.races_trials]:
         return _assume_default("0.6" if any(one.keeps_written_defaults for one in earlier) else "0.5")
+    if any(not one.climbs for one in behaviors):
+        return _assume_default("0.10")
     return None
 
 
@@ -110,7 +113,7 @@ def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
             "use another --out and no earlier records%s",
             folder,
             request.release,
-            ", or set `tune.search: race`" if has_section else "",
+            ", or set `tune.search: climb`" if has_section else "",
         )
     (folder / TUNING_FOLDER).mkdir(exist_ok=True)
     note = {KEY: TUNING_FORMAT.version, _KNOWS_IDLE_OPTIONS: True, _WRITTEN_BY: _CURRENT_RELEASE, **vars(now)}

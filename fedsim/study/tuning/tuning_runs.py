@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import isnan, nan
 from statistics import fmean
@@ -11,15 +11,16 @@ import numpy as np
 
 from fedsim.analysis.frames import load_runs
 from fedsim.analysis.results.run_set import get_global_model_metric
+from fedsim.analysis.results.tuning_margin import estimate_margin
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
-from fedsim.analysis.views.table import format_settings
-from fedsim.core import FedsimError
 from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.validity import is_measured
 from fedsim.scenario import Scenario
+from fedsim.scenario.checks.idle_settings import find_rising_schedules
 from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.study.tuning.failures import raise_if_broken, raise_if_interrupted
 from fedsim.study.tuning.optimized_metric import choose_search_metric
 from fedsim.study.tuning.planning import TuningCandidate, TuningGrid
 from fedsim.study.tuning.searches.space import CHANCE, Point, Scale
@@ -194,23 +195,31 @@ class TuningProgress:
         edge_keys: dict[str, tuple[str, ...]] = {}
         untried: dict[str, tuple[dict[str, float], ...]] = {}
         verdicts = {}
+        margins: dict[str, float | None] = {}
         metrics = {label: self._choose_metric(label) for label in grid.searches}
         for label, search in grid.searches.items():
-            if label in self.unfinished:
-                continue
             groups = self._group_trials(label)
+            if label in self.unfinished or not groups:
+                continue
             for point, trials in groups.items():
                 runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)
                 values = self._read_values(trials, metrics[label])
-                tried.append(TuningCandidateResult(label, search.name_values(point), values, runs))
-            conclusion = grid.search.conclude(search.space, self._read_scores(label), self._read_scale(label))
+                failure = next((trial.outcome.error for trial in trials if trial.outcome.status == "failed"), "")
+                tried.append(TuningCandidateResult(label, search.name_values(point), values, runs, failure))
+            scores = self._read_scores(label)
+            conclusion = grid.search.conclude(search.space, scores, self._read_scale(label))
             chosen[label] = search.build_candidate(conclusion.choice)
             open_keys[label] = tuple(search.keys[k] for k in conclusion.open_axes)
             edge_keys[label] = tuple(search.keys[k] for k in conclusion.edge_axes)
+            margins[label] = None
             if not self._has_learned(label, groups[conclusion.choice]):
                 verdicts[label] = NOT_LEARNED
-            elif conclusion.untried:
+                continue
+            if conclusion.untried:
                 untried[label] = tuple({search.keys[k]: value} for k, value in conclusion.untried)
+            # Without a budget, the user asks for the best of the listed values, and for nothing beyond them.
+            if grid.request.budget is not None:
+                margins[label] = estimate_margin(scores, conclusion.choice, search.space.list_near)
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
         averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(
@@ -228,10 +237,17 @@ class TuningProgress:
             metrics={label: metric for label, metric in metrics.items() if metric != self.metric},
             choices={label: candidate.values for label, candidate in chosen.items()},
             verdicts=verdicts,
-            caveats=grid.caveats,
+            caveats=(*grid.caveats, *_list_rising_rates(chosen)),
             untried=untried,
+            margins=margins,
         )
         return summary, {label: candidate.comparison_scenario for label, candidate in chosen.items()}
+
+
+def _list_rising_rates(chosen: Mapping[str, TuningCandidate]) -> Iterator[str]:
+    for label, candidate in chosen.items():
+        for path, text in find_rising_schedules(candidate.comparison_scenario):
+            yield f"The tuned values of {label} do not suit `{'.'.join(path)}`: {text}."
 
 
 def run_searches(settings: Sequence[TuningProgress], execute: Execute) -> None:
@@ -239,31 +255,14 @@ def run_searches(settings: Sequence[TuningProgress], execute: Execute) -> None:
 
     Raises
     ------
-    TuningError : a run failed for a reason other than divergence.
+    TuningError : a trial has no score for a reason outside it, or all first trials of a method failed.
     """
     while batch := [(progress, *planned) for progress in settings for planned in progress.plan_batch()]:
         runs = [run for _, _, run in batch]
         outcomes = execute(runs)
-        _raise_if_runs_failed(runs, outcomes)
+        raise_if_interrupted(runs, outcomes)
+        is_first = not any(progress.trials for progress in settings)
         for (progress, point, run), outcome in zip(batch, outcomes, strict=True):
             progress.trials.append(Trial(point, run, outcome))
-
-
-def _raise_if_runs_failed(runs: Sequence[PlannedRun], outcomes: Sequence[RunResult]) -> None:
-    failed = [(run, result) for run, result in zip(runs, outcomes, strict=True) if result.status == "failed"]
-    if failed:
-        lines = (f"tuning {name_trial(run)}, seed {run.scenario.seed}: {result.error}" for run, result in failed)
-        raise TuningError("\n".join(dict.fromkeys(lines)), max(result.exit_code for _, result in failed))
-
-
-def name_trial(run: PlannedRun) -> str:
-    """Name a trial by its method and its values."""
-    return f"{run.entry}, {format_settings(run.trial or {})}"
-
-
-class TuningError(FedsimError):
-    """Raised when some runs of hyperparameter tuning failed. Its exit code is the highest of theirs."""
-
-    def __init__(self, text: str, exit_code: int) -> None:
-        super().__init__(text)
-        self.exit_code = exit_code
+        if is_first:
+            raise_if_broken(runs, outcomes)

@@ -19,12 +19,21 @@ from statistics import fmean, stdev
 from fedsim.study.tuning.searches.marks import find_edge_axes
 from fedsim.study.tuning.searches.pattern import list_neighbors
 from fedsim.study.tuning.searches.search import Conclusion, Search
-from fedsim.study.tuning.searches.space import CHANCE, COARSE, WEAK, Point, Scale, Scores, Space, rank_points, take_new
+from fedsim.study.tuning.searches.space import (
+    CHANCE,
+    COARSE,
+    REACH,
+    WEAK,
+    Point,
+    Scale,
+    Scores,
+    Space,
+    rank_points,
+    take_new,
+)
 
 PLATEAU = 0.8
 """The walk goes on to smaller rates while they keep this share of the best gain."""
-REACH = COARSE**4
-"""How far the walk looks for a first sign of learning."""
 STANDARD_ERRORS = 2.0
 """By how much a point must beat the start. A lower bar gains more on average, but spoils more good starts."""
 TIE = 0.01

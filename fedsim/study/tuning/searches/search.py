@@ -14,7 +14,7 @@ from fedsim.study.tuning.searches.marks import find_edge_axes, find_open_axes, f
 from fedsim.study.tuning.searches.space import Point, Scale, Scores, Space, rank_points
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
 
-DEFAULT = "race"
+DEFAULT = "climb"
 GRID = "grid"
 
 

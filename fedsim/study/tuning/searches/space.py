@@ -21,6 +21,8 @@ Move = Mapping[int, float]
 
 COARSE = 4.0
 FINE = 2.0
+REACH = COARSE**4
+"""How far a search looks for a first sign of learning."""
 
 # Progress below the first is noise. Below the second, a peak may be noise too.
 CHANCE = 0.05
@@ -76,6 +78,30 @@ class Space:
     def move(self, point: Point, move: Move) -> Point:
         """Scale some of a point's values."""
         return tuple(self.axes[k].scale(value, move[k]) if k in move else value for k, value in enumerate(point))
+
+    def list_near(self, point: Point) -> list[Point]:
+        """Return the valid points one fine step away: along one axis, or along the *ridge* of the two rates.
+
+        On the ridge, the product of the rates is constant. Good values lie along it.
+
+        >>> Space([Axis((1.0,)), Axis((1.0,))]).list_near((1.0, 1.0))
+        [(1.0, 0.5), (1.0, 2.0), (0.5, 1.0), (2.0, 1.0), (0.5, 2.0), (2.0, 0.5)]
+        """
+        rates = self.find_axes("rate")
+        axes = [*reversed(rates), *self.find_axes("number", "integer")]
+        near = [self.move(point, {k: factor}) for k in axes for factor in (1 / FINE, FINE)]
+        near += self.list_along_ridge(point, FINE)
+        for k in self.find_axes("choice"):
+            near += [(*point[:k], value, *point[k + 1 :]) for value in self.axes[k].starts]
+        return [other for other in dict.fromkeys(near) if other != point and self.is_valid(other)]
+
+    def list_along_ridge(self, point: Point, factor: float) -> list[Point]:
+        """Return the points that divide one rate by a factor and multiply the other, if there are two rates."""
+        rates = self.find_axes("rate")
+        if len(rates) != 2:
+            return []
+        client, server = rates
+        return [self.move(point, {client: step, server: 1 / step}) for step in (1 / factor, factor)]
 
 
 @dataclass(frozen=True)

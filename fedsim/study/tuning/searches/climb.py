@@ -1,0 +1,125 @@
+"""`tune.search: climb`, the default: move to better neighbors, and repeat only what the noise cannot separate.
+
+The *leader* has the best mean after the seeds' effects are removed, whatever its number of seeds. The start has no
+privilege. Each batch comes from the first stage that has something left to try:
+
+1. Walk along the first rate in factors of 4, until the best point has a tried point on both sides.
+2. Try the leader's near neighbors, first those beside the best of the other points.
+3. Give one more seed to the leader and to the points that trail it by less than a standard error.
+4. Look further along the leader's ridge, and then around the runners-up.
+
+The budget only ends this sequence, so a larger budget repeats no run. No threshold depends on the unit of the scores.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import inf, isfinite, isnan, sqrt
+from statistics import fmean
+
+from fedsim.analysis.results.tuning_margin import Fit, fit_scores
+from fedsim.study.tuning.searches.search import Conclusion, Search
+from fedsim.study.tuning.searches.space import CHANCE, COARSE, REACH, WEAK, Point, Scale, Scores, Space, take_new
+
+BATCH = 2
+"""The new points in a batch. It is fixed, because the number of cores must not change the search."""
+MAX_SEEDS = 4
+MAX_RIVALS = 4
+
+
+class Climb(Search):
+    """The climb."""
+
+    late_evaluations = 5
+
+    def propose(self, space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
+        left = budget - sum(map(len, scores.values()))
+        if not scores:
+            return _begin(space, left)
+        fit = fit_scores(scores)
+        room = min(BATCH, left)
+        return (
+            take_new(space, scores, _walk(space, scores, scale), room)
+            or take_new(space, scores, _list_promising(space, scores, fit), room)
+            or _list_rivals(scores, fit)[:left]
+            or take_new(space, scores, _look_further(space, _rank(scores, fit)), room)
+        )
+
+    def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
+        return self.mark(space, scores, _rank(scores, fit_scores(scores))[0])
+
+
+def _rank(scores: Scores, fit: Fit[Point]) -> list[Point]:
+    """Return the points, the best first. A tie goes to the earlier point, or the leader would drift on a plateau."""
+    return sorted(scores, key=lambda point: fit.means.get(point, -inf), reverse=True)
+
+
+def _begin(space: Space, budget: int) -> list[Point]:
+    start, *others = space.grid
+    if others:
+        return space.grid
+    steps = [space.move(start, {k: factor}) for k in space.find_axes("rate")[:1] for factor in (1 / COARSE, COARSE)]
+    return take_new(space, {}, [start, *steps, *space.list_near(start)], min(1 + BATCH, budget))
+
+
+def _walk(space: Space, scores: Scores, scale: Scale) -> Iterator[Point]:
+    """Yield the next points at the open ends of the first rate. If no value of it learns, go on with the second."""
+    rates = space.find_axes("rate")
+    first = {point: seeds[0] if isfinite(seeds[0]) else -inf for point, seeds in scores.items()}
+    if max(first.values()) == -inf:
+        yield from (space.move(min(scores), dict.fromkeys(axes, 1 / COARSE)) for axes in (rates[:1], rates))
+        return
+    start = max(space.grid, key=lambda point: first.get(point, -inf))
+    if first.get(start, -inf) == -inf:
+        start = next(point for point in scores if first[point] > -inf)
+    progress = scale.measure_progress(max(first.values()))
+    for axis in rates:
+        line = [point for point in scores if (*point[:axis], start[axis], *point[axis + 1 :]) == start]
+        best = max(line, key=first.__getitem__)
+        low = min(line)
+        high = max(line)
+        # Scores at chance show no direction, so the walk goes both ways.
+        is_lost = progress < (CHANCE if best in (low, high) else WEAK)
+        has_exploded = scale.measure_progress(first[high]) < -WEAK
+        ends = []
+        if not has_exploded and (best == high or (is_lost and high[axis] < start[axis] * REACH)):
+            ends.append(space.move(high, {axis: COARSE}))
+        if best == low or (is_lost and low[axis] > start[axis] / REACH):
+            ends.append(space.move(low, {axis: 1 / COARSE}))
+        yield from ends
+        if ends or not progress < CHANCE:
+            return
+
+
+def _list_promising(space: Space, scores: Scores, fit: Fit[Point]) -> list[Point]:
+    """Return the leader's untried neighbors, by the mean score of their own. One in unknown territory comes first."""
+    leader = _rank(scores, fit)[0]
+    worst = min(fit.means.values(), default=0.0)
+
+    def guess(point: Point) -> float:
+        known = [fit.means.get(other, worst) for other in space.list_near(point) if other in scores and other != leader]
+        return fmean(known) if known else inf
+
+    return sorted((point for point in space.list_near(leader) if point not in scores), key=guess, reverse=True)
+
+
+def _list_rivals(scores: Scores, fit: Fit[Point]) -> list[Point]:
+    """Return those with the fewest seeds among the points that the noise cannot separate from the leader."""
+    ranked = [point for point in _rank(scores, fit) if point in fit.means]
+
+    def is_close(point: Point) -> bool:
+        error = fit.noise * sqrt(1 / len(scores[point]) + 1 / len(scores[ranked[0]]))
+        return fit.means[ranked[0]] - fit.means[point] < error
+
+    # The first repeats measure the noise.
+    rivals = ranked[:3] if isnan(fit.noise) else [*filter(is_close, ranked)][:MAX_RIVALS]
+    if len(rivals) < 2:
+        return []
+    fewest = min(len(scores[point]) for point in rivals)
+    return [point for point in rivals if len(scores[point]) == fewest < MAX_SEEDS]
+
+
+def _look_further(space: Space, ranked: Sequence[Point]) -> Iterator[Point]:
+    yield from space.list_along_ridge(ranked[0], COARSE)
+    for point in ranked[1:]:
+        yield from space.list_near(point)
