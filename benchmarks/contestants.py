@@ -10,7 +10,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -45,26 +44,18 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
 
 
 def plain(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
-    """Run FedAvg as a plain PyTorch loop: one client after another, on one thread, averaged in float64."""
-    import torch
+    """Run FedAvg as a plain PyTorch loop. On a CPU, it gets a process without fedsim."""
+    from benchmarks.plain_process import PlainProcess
+    from benchmarks.plain_rounds import PlainRounds
 
-    from fedsim.metrics.summary import peak_rss_bytes
-
-    torch.set_num_threads(1)
-    module = _module(workload).to(device)
-    start = {name: value.clone() for name, value in module.state_dict().items()}
-    stream, ends = np.random.default_rng(1), []
-    for _ in range(rounds):
-        totals = {name: torch.zeros_like(value, dtype=torch.float64) for name, value in start.items()}
-        for client in np.sort(stream.choice(workload.clients, workload.cohort, replace=False)):
-            module.load_state_dict(start)
-            _train(module, workload, data, int(client), stream, device)
-            for name, value in module.state_dict().items():
-                totals[name] += value
-        start = {name: (total / workload.cohort).float() for name, total in totals.items()}
-        _wait_for(device)
-        ends.append(time.time())
-    return ends, peak_rss_bytes()
+    arguments = _module(workload), _describe(workload), data, device
+    if device != "cpu":
+        return PlainRounds(*arguments).run(rounds)
+    process = PlainProcess()
+    process.create(PlainRounds, *arguments)
+    result: tuple[list[float], int] = process.call("run", rounds).result
+    process.close()
+    return result
 
 
 def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
@@ -148,7 +139,8 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
 
     class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl-research has no types here
         def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
-            _wait_for(device)
+            if device == "cuda":
+                torch.cuda.synchronize()
             ends.append(time.time())
             return False, Metrics()
 
@@ -167,7 +159,9 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
         own = slice(client * workload.examples, (client + 1) * workload.examples)
         return Dataset([x[own], y[own]], user_id=client)
 
-    x, y = _examples(data, device)
+    from benchmarks.plain_rounds import read_examples
+
+    x, y = read_examples(data, device)
     users = FederatedDataset(user, get_user_sampler("random", range(workload.clients)))
     net = Net().to(device)
     FederatedAveraging().run(
@@ -211,33 +205,16 @@ def _module(workload: Workload) -> Any:
     return module
 
 
-def _train(
-    module: Any, workload: Workload, data: Path, client: int, stream: np.random.Generator, device: str = "cpu"
-) -> None:
-    import torch
+def _describe(workload: Workload) -> Any:
+    from benchmarks.plain_rounds import Sizes
 
-    x, y = _examples(data, device)
-    own = client * workload.examples + torch.from_numpy(stream.permutation(workload.examples)).to(device)
-    optimizer = torch.optim.SGD(module.parameters(), lr=workload.work.lr)
-    for batch in own.split(workload.work.batch_size):
-        optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(module(x[batch]), y[batch]).backward()
-        optimizer.step()
+    return Sizes(workload.clients, workload.cohort, workload.examples, workload.work.batch_size, workload.work.lr)
 
 
-@cache
-def _examples(data: Path, device: str) -> tuple[Any, Any]:
-    import torch
+def _train(module: Any, workload: Workload, data: Path, client: int, stream: np.random.Generator) -> None:
+    from benchmarks.plain_rounds import train_client
 
-    with np.load(data) as file:
-        return torch.from_numpy(file["x"]).to(device), torch.from_numpy(file["y"]).to(device)
-
-
-def _wait_for(device: str) -> None:
-    import torch
-
-    if device == "cuda":
-        torch.cuda.synchronize()
+    train_client(module, _describe(workload), data, client, stream, "cpu")
 
 
 def _fedsim(**engine: Any) -> Callable[..., tuple[list[float], int]]:

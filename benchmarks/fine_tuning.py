@@ -290,7 +290,7 @@ def main() -> None:
         return
     if options.equal and (options.banking77 or options.alpaca):
         parser.error("--equal draws its own texts; leave out the files")
-    # Importing fedsim holds MKL to AVX2, which must not slow the other systems down.
+    # Importing fedsim sets variables for MKL, which the other systems must not inherit.
     environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
     from benchmarks.report import publish, table
 

@@ -24,7 +24,8 @@ def circumstances() -> str:
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return (
         f"{found['processor']}, {os.cpu_count()} cores, {memory:.0f} GiB; Python {platform.python_version()}, torch "
-        f"{found['torch']} ({found['cpu_capability']}, {found['threads']} thread); "
+        f"{found['torch']} ({found['cpu_capability']}, MKL {found.get('mkl_cbwr', 'none')}, "
+        f"{found['threads']} thread); "
         f"native library ({describe_vectors() or 'none'}); load {LOAD_AT_START:.1f}"
     )
 

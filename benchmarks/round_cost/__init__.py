@@ -5,7 +5,8 @@
 A row is `STRATEGY:ENGINE` on the large workload, or `study`. Either half selects all its rows. `--other`
 is the interpreter of another release, which then runs each row too.
 
-- Large: an MLP 784-3000-3000-10; 10 of 20 clients take one step on two examples. The speed is over the plain loop.
+- Large: an MLP 784-3000-3000-10; 10 of 20 clients take one step on two examples. The speed is over the plain loop,
+  which runs in a process without fedsim.
 - Study: `fedsim compare` on the first comparison of release 0.6, as a whole command. It is over the other release.
 
 The bound is the time in which the measured bandwidth moves the bytes of `count_least_bytes`. Peak memory is the

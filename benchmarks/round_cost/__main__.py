@@ -20,11 +20,10 @@ from typing import Any
 import numpy as np
 
 from benchmarks import round_cost
+from benchmarks.plain_process import PlainProcess, get_plain_process
 from benchmarks.report import publish, table
 from benchmarks.round_cost.plain_loop import PlainLoop
-from benchmarks.round_cost.workloads import ENGINES, LARGE, STRATEGIES, STUDY, count_least_bytes
-from fedsim.clients.reproducible_numerics import set_reproducible_numerics
-from fedsim.system.process_resources import make_allocator_keep_freed_memory
+from benchmarks.round_cost.workloads import ENGINES, LARGE, STORING, STRATEGIES, STUDY, count_least_bytes
 
 ROWS = [f"{name}:{engine}" for name in STRATEGIES for engine in ENGINES] + ["study"]
 COLUMNS = {
@@ -83,9 +82,10 @@ def measure_bandwidth(threads: int) -> float:
 
 
 @lru_cache(maxsize=1)
-def _start_plain_loop(strategy: str) -> PlainLoop:
-    loop = PlainLoop(strategy)
-    loop.time_round()
+def _start_plain_loop(strategy: str) -> PlainProcess:
+    loop = get_plain_process()
+    loop.create(PlainLoop, strategy, LARGE.arrays(), LARGE.clients, LARGE.cohort, LARGE.work.lr, strategy in STORING)
+    loop.call("time_round")
     return loop
 
 
@@ -96,10 +96,12 @@ def measure_row(row: str, releases: list[Release]) -> list[Figures]:
         found = [release.time_study() for release in releases]
         return [one | {"speed": found[0]["s"] / one["s"]} for one in found]
     loop = _start_plain_loop(name)
-    plain = [loop.time_round()]
+    plain = [loop.call("time_round").result]
     found = [release.time_rounds(name, engine) for release in releases]
-    plain += [loop.time_round(), loop.time_round()]
-    bound = count_least_bytes(name, loop.size) / measure_bandwidth(ENGINES[engine].get("hosts", 1))
+    plain += [loop.call("time_round").result for _ in range(2)]
+    bound = count_least_bytes(name, loop.call("count_parameters").result) / measure_bandwidth(
+        ENGINES[engine].get("hosts", 1)
+    )
     return [one | {"speed": median(plain) / one["s"], "bound_s": bound} for one in found]
 
 
@@ -122,9 +124,6 @@ def main() -> None:
     options = parser.parse_args()
     selected = set(options.rows or (ROWS if options.other else ENGINES))
     rows = [row for row in ROWS if selected & {row, *row.split(":")}]
-    # The plain loop gets fedsim's single thread and its faster allocation.
-    set_reproducible_numerics()
-    make_allocator_keep_freed_memory()
     turns: dict[str, list[list[Figures]]] = defaultdict(list)
     models: dict[str, set[str | None]] = defaultdict(set)
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:

@@ -6,8 +6,8 @@ import argparse
 import json
 import logging
 import statistics
+import sys
 import tempfile
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,13 +15,18 @@ from typing import Any
 import torch
 
 from benchmarks import typical
-from benchmarks.report import circumstances
+from benchmarks.report import circumstances, publish, table
 from benchmarks.typical.memory import HERE, measure_peaks
 from benchmarks.typical.models import LeNet
 from benchmarks.typical.timing import measure
-from benchmarks.typical.workloads import EXTRA_WORKLOADS, WORKLOADS, Workload
-
-ALL_WORKLOADS = WORKLOADS | EXTRA_WORKLOADS
+from benchmarks.typical.workloads import (
+    ALL_WORKLOADS,
+    EXTRA_WORKLOADS,
+    MIN_OWN_SPEED,
+    OWN_WORKLOADS,
+    WORKLOADS,
+    Workload,
+)
 
 
 def report_speed(labels: Sequence[str], folder: Path, rounds: int | None, *, with_jax: bool) -> dict[str, Any]:
@@ -40,7 +45,31 @@ def report_speed(labels: Sequence[str], folder: Path, rounds: int | None, *, wit
         )
     if speeds := [result["speed"] for label, result in results.items() if label in WORKLOADS]:
         mean = statistics.geometric_mean(speeds)
-        print(f"geometric mean of {len(speeds)} speeds: {mean:.2f} ({time.process_time():.0f} CPU seconds)")
+        print(f"geometric mean of {len(speeds)} speeds: {mean:.2f}; the worst is {min(speeds):.2f}")
+    print(circumstances())
+    return results
+
+
+def report_own_models(
+    labels: Sequence[str], folder: Path, rounds: int | None, *, with_compile: bool, should_save: bool
+) -> dict[str, Any]:
+    results, rows = {}, []
+    measure(Workload(LeNet, examples=1_200, rounds=1), folder)
+    for label in labels:
+        work = ALL_WORKLOADS[label]
+        results[label] = result = measure(work, folder, rounds, with_compile=with_compile)
+        speed = f"{result['speed']:.2f} ({min(result['ratios']):.2f} to {max(result['ratios']):.2f})"
+        rows.append([label, speed, f"{work.aim or MIN_OWN_SPEED:.2f}"])
+        if with_compile:
+            rows[-1] += [f"{result['compiled_speed']:.2f}", f"{result['compile_s']:.0f}"]
+        print(*rows[-1], result["kernel"], sep=" | ", file=sys.stderr)
+    header = ["Speed over the plain loop", "fedsim (range)", "Aim"]
+    if with_compile:
+        header += ["The loop with `torch.compile`", "Time to compile, s"]
+    text = table(header, rows)
+    if slow := [label for label, result in results.items() if result["speed"] < MIN_OWN_SPEED]:
+        text += f"\n\nBelow {MIN_OWN_SPEED} of the plain loop: {', '.join(slow)}."
+    publish("Your own models", text, should_save)
     return results
 
 
@@ -61,6 +90,9 @@ def main() -> None:
     parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=", ".join(ALL_WORKLOADS))
     parser.add_argument("--rounds", type=int, help="the number of rounds, and thus of ratios, for every workload")
     parser.add_argument("--jax", action="store_true", help="also time JAX, for FedAvg with SGD")
+    parser.add_argument("--own", action="store_true", help="run the models that no fast kernel takes")
+    parser.add_argument("--compile", action="store_true", help="with --own, also time the loop with torch.compile")
+    parser.add_argument("--save", action="store_true", help="with --own, put the table into benchmarks/results.md")
     parser.add_argument("--memory", action="store_true", help="report peak memory instead of speed")
     parser.add_argument("--other", type=Path, help="a checkout of another version, to compare peak memory with")
     parser.add_argument("--json", type=Path, help="also write all figures to this file")
@@ -69,12 +101,18 @@ def main() -> None:
         parser.error(f"unknown workloads: {', '.join(sorted(unknown))}")
     if options.other is not None and not (options.memory and (options.other / "fedsim").is_dir()):
         parser.error("--other needs --memory and a checkout of fedsim")
+    if (options.compile or options.save) and not options.own:
+        parser.error("--compile and --save need --own")
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
-    labels = options.workloads or list(ALL_WORKLOADS)
+    labels = options.workloads or list(OWN_WORKLOADS if options.own else WORKLOADS | EXTRA_WORKLOADS)
     with tempfile.TemporaryDirectory() as name:
         if options.memory:
             results = report_memory(labels, Path(name), options.other)
+        elif options.own:
+            results = report_own_models(
+                labels, Path(name), options.rounds, with_compile=options.compile, should_save=options.save
+            )
         else:
             results = report_speed(labels, Path(name), options.rounds, with_jax=options.jax)
     if options.json:
@@ -83,4 +121,3 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
-    print(circumstances())

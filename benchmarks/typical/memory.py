@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import fedsim
-from benchmarks.typical.workloads import EXTRA_WORKLOADS, WORKLOADS, build_scenario, draw_cohorts, write_data
+from benchmarks.typical.workloads import ALL_WORKLOADS, build_scenario, draw_cohorts, write_data
 
 HERE = Path(__file__).resolve().parents[2]
 # fedsim comes from the given checkout, and the benchmark from this one.
@@ -31,7 +31,7 @@ def measure_peaks(checkout: Path, labels: Sequence[str], folder: Path) -> list[f
     """Return each workload's peak in megabytes."""
     # Generating the data would raise the peak, so it happens in this process.
     for label in labels:
-        work = (WORKLOADS | EXTRA_WORKLOADS)[label]
+        work = ALL_WORKLOADS[label]
         write_data(folder, work.data, work.examples)
     command = [sys.executable, "-c", _CODE, str(checkout.resolve()), str(folder), *labels]
     done = subprocess.run(command, cwd=HERE, check=True, stdout=subprocess.PIPE)
@@ -47,7 +47,7 @@ def print_peaks(folder: str, labels: Sequence[str]) -> None:
 
 
 def _run(label: str, folder: Path) -> float:
-    work = (WORKLOADS | EXTRA_WORKLOADS)[label]
+    work = ALL_WORKLOADS[label]
     scenario = build_scenario(work, write_data(folder, work.data, work.examples), draw_cohorts(work.rounds))
     run = fedsim.run(scenario, model=work.model, out=Path(tempfile.mkdtemp(dir=folder)) / "run")
     assert run.status == "completed", run.status

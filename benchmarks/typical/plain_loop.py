@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -33,12 +35,29 @@ class PlainLoop:
         self.rows = [torch.nonzero(arrays["client"] == client)[:, 0] for client in range(CLIENTS)]
         torch.manual_seed(0)
         self.work, self.folder, self.model = work, folder, work.model()
+        self.forward: Callable[[Tensor], Tensor] = self.model
         self.state = {name: value.clone() for name, value in self.model.state_dict().items()}
         self.zeros = {name: torch.zeros_like(value) for name, value in self.model.named_parameters()}
         self.mean = {name: value.clone() for name, value in self.zeros.items()}  # SCAFFOLD's c, or FedStale's H.
         self.memory: dict[int, dict[str, Tensor]] = {}
         self.evaluation_s = 0.0
         self.evaluate(0)
+
+    def compile(self, cohorts: list[list[int]]) -> float:
+        """Compile the model for the batch sizes of these rounds, and return the wall seconds."""
+        began = time.perf_counter()
+        os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(self.folder / "compiled")
+        self.forward = torch.compile(self.model)
+        self.model.train()
+        sizes = {len(batch) for cohort in cohorts for client in cohort for batch in self.rows[client].split(BATCH)}
+        for size in sorted(sizes, reverse=True):
+            functional.cross_entropy(self.forward(self.x[:size].clone()), self.y[:size]).backward()
+        self.evaluate(0)
+        return time.perf_counter() - began
+
+    def get_results(self) -> tuple[float, float]:
+        """Return the last accuracy, and the seconds of all evaluations."""
+        return self.accuracy, self.evaluation_s
 
     def train_client(self, client: int) -> int:
         work, model, rows = self.work, self.model, self.rows[client]
@@ -54,7 +73,7 @@ class PlainLoop:
         for batch in batches:
             x = crop_and_flip(self.x[batch]) if work.augment else self.x[batch]
             optimizer.zero_grad()
-            functional.cross_entropy(model(x), self.y[batch]).backward()
+            functional.cross_entropy(self.forward(x), self.y[batch]).backward()
             if work.strategy == "fedprox":
                 for name, weight in named.items():
                     weight.grad.add_(weight.detach() - self.state[name], alpha=MU)
@@ -96,7 +115,7 @@ class PlainLoop:
         began = time.thread_time()
         self.model.load_state_dict(self.state)
         self.model.eval()
-        output = torch.cat([self.model(x) for x in self.x_test.split(EVALUATION_BATCH)])
+        output = torch.cat([self.forward(x) for x in self.x_test.split(EVALUATION_BATCH)])
         self.accuracy = (output.argmax(1) == self.y_test).float().mean().item()
         with (self.folder / "plain.csv").open("a") as file:
             print(number, functional.cross_entropy(output, self.y_test).item(), self.accuracy, sep=",", file=file)

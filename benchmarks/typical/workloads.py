@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from benchmarks.typical import models
+from benchmarks.typical import models, own_models
 
 CLIENTS, COHORT, BATCH, ALPHA = 100, 10, 32, 0.3
 MOMENTUM, DECAY, MU, BETA = 0.9, 5e-4, 0.01, 0.5
@@ -27,6 +27,8 @@ class Workload:
     strategy: str = "fedavg"
     adam: bool = False
     augment: bool = False
+    aim: float | None = None
+    """The speed over the plain loop that fedsim aims at."""
 
     @property
     def lr(self) -> float:
@@ -54,6 +56,17 @@ WORKLOADS = {
 }
 EXTRA_WORKLOADS = {"batchnorm-functions": Workload(models.FunctionalBatchNormCnn, examples=12_000, rounds=4)}
 """Variants that the geometric mean leaves out."""
+OWN_WORKLOADS = {
+    "encoder-vit": Workload(own_models.EncoderViT, "color", 6_400, 4, aim=1.3),
+    "plain-vit": Workload(own_models.PlainViT, "color", 6_400, 4, aim=1.3),
+    "mixer": Workload(own_models.Mixer, "color", 6_400, 4, aim=1.15),
+    "convnext": Workload(own_models.ConvNeXt, "color", 6_400, 4, aim=1.15),
+    "gpt": Workload(own_models.CharGpt, "text", 6_400, 4),
+    "efficientnet": Workload(own_models.EfficientNet, "color", 6_400, 4),
+}
+"""Models that no fast kernel takes. Each must reach `MIN_OWN_SPEED`."""
+MIN_OWN_SPEED = 0.97
+ALL_WORKLOADS = WORKLOADS | EXTRA_WORKLOADS | OWN_WORKLOADS
 
 
 def write_data(folder: Path, kind: str, examples: int) -> Path:
