@@ -1,6 +1,6 @@
 """Products with weights that need no gradient, by oneDNN.
 
-fedsim holds MKL to AVX2, so that its results repeat. oneDNN's repeat with wider vectors too.
+oneDNN uses AVX-512 whatever the run's branch of MKL is, and its results repeat too.
 """
 
 from __future__ import annotations
