@@ -43,16 +43,26 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         return ends, run.summary["peak_rss_bytes"]
 
 
-def plain(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
-    """Run FedAvg as a plain PyTorch loop. On a CPU, it gets a process without fedsim."""
-    from benchmarks.plain_process import PlainProcess
+def plain(workload: Workload, rounds: int, data: Path, device: str) -> tuple[list[float], int]:
+    """Run FedAvg as a plain PyTorch loop in this process, which suits a GPU."""
     from benchmarks.plain_rounds import PlainRounds
 
-    arguments = _module(workload), _describe(workload), data, device
-    if device != "cpu":
-        return PlainRounds(*arguments).run(rounds)
+    return PlainRounds(_module(workload), _describe(workload), data, device).run(rounds)
+
+
+def plain_without_fedsim(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
+    """Run the plain loop on a CPU, in a process that never imports fedsim."""
+    import torch
+
+    from benchmarks.plain_process import PlainProcess
+    from benchmarks.plain_rounds import PlainNetwork, PlainRounds
+
+    module = _module(workload)
+    network = PlainNetwork(module.modules())
+    x = torch.randn(2, *workload.shape)
+    assert torch.allclose(network(x), module(x), atol=1e-5), "the plain loop has only MLPs and McMahan's CNN"
     process = PlainProcess()
-    process.create(PlainRounds, *arguments)
+    process.create(PlainRounds, network, _describe(workload), data, "cpu")
     result: tuple[list[float], int] = process.call("run", rounds).result
     process.close()
     return result
@@ -228,5 +238,5 @@ CONTESTANTS: dict[str, Callable[[Workload, int, Path], tuple[list[float], int]]]
     "Flower's engine": flower,
     "pfl-research": pfl,
     "JAX loop": jax,
-    "plain PyTorch loop": plain,
+    "plain PyTorch loop": plain_without_fedsim,
 }

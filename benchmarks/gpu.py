@@ -33,6 +33,7 @@ import numpy as np
 import torch
 
 from benchmarks import contestants
+from benchmarks.plain_rounds import read_examples
 from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS, Workload
 from fedsim.clients.reproducible_numerics import restoring_gpu_settings
@@ -61,7 +62,7 @@ def round_seconds(workload: Workload, device: str, rounds: int) -> list[str]:
             contestants.plain(*given, device),
             contestants.pfl(*given, device) if "PFL" in os.environ else None,
         ]
-    contestants._examples.cache_clear()  # frees the device's copy of the data
+    read_examples.cache_clear()  # frees the device's copy of the data
     return ["not installed" if result is None else f"{median(np.diff(result[0])):.3g}" for result in results]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 import sys
 import time
+from collections.abc import Iterable
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,25 @@ class Sizes(NamedTuple):
     examples: int
     batch_size: int
     lr: float
+
+
+class PlainNetwork(nn.Module):
+    """The layers of a built-in MLP or CNN, outside fedsim's class."""
+
+    def __init__(self, layers: Iterable[nn.Module]) -> None:
+        super().__init__()
+        layers = list(layers)
+        self.convolutions = nn.ModuleList(layer for layer in layers if isinstance(layer, nn.Conv2d))
+        self.dense = nn.ModuleList(layer for layer in layers if isinstance(layer, nn.Linear))
+
+    def forward(self, x: Tensor) -> Tensor:
+        for convolution in self.convolutions:
+            # Pooling is faster in the channels-last format, and before the ReLU.
+            x = nn.functional.max_pool2d(convolution(x).contiguous(memory_format=torch.channels_last), 2).relu()
+        x = x.flatten(1)
+        for depth, layer in enumerate(self.dense):
+            x = layer(x.relu() if depth else x)
+        return x
 
 
 class PlainRounds:
