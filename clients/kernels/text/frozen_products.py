@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedsim.models.modules.torch_private import apply_onednn_linear, pack_onednn_weight
+from fedsim.models.modules.torch_private import DisableTorchFunction, apply_onednn_linear, pack_onednn_weight
 
 MIN_ONEDNN_WEIGHTS = 1 << 17
 """For a smaller matrix, preparing oneDNN's product takes longer than it saves."""
@@ -115,7 +115,9 @@ class _FrozenLinear(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None, None]:
-        return _multiply_nonzero_rows(gradients[0], context.pack(context.weight.T)), None, None, None
+        # The fast operations are active, and would intercept each call.
+        with DisableTorchFunction():
+            return _multiply_nonzero_rows(gradients[0], context.pack(context.weight.T)), None, None, None
 
 
 def _multiply_nonzero_rows(x: Tensor, weight: Tensor) -> Tensor:

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from fedsim.clients.kernels.text.dropout import attend
 from fedsim.core.contracts import Ids
+from fedsim.models.modules.torch_private import DisableTorchFunction
 
 
 class Packing:
@@ -108,4 +109,6 @@ class _Move(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        return context.back(gradients[0]), None, None
+        # The fast operations are active, and would intercept each call.
+        with DisableTorchFunction():
+            return context.back(gradients[0]), None, None
