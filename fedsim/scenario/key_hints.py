@@ -22,7 +22,20 @@ _USUAL_NAMES = {
     "availability": ("participation", "process"),
     "repeats": ("seeds",),
 }
-_NAMES_WITHIN_A_SECTION = {"target": "label", "file": "path", "path": "file"}
+_NAMES_WITHIN_A_SECTION = {
+    "target": "label",
+    "file": "path",
+    "path": "file",
+    # PyTorch's schedules and losses.
+    "step_size": "every",
+    "gamma": "factor",
+    "t_max": "rounds",
+    "total_iters": "rounds",
+    "eta_min": "min",
+    "min_lr": "min",
+    "weight": "class_weights",
+    "weights": "class_weights",
+}
 """These names are keys of other sections, so they count as synonyms only where the right key is allowed."""
 
 
@@ -32,7 +45,7 @@ def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, st
     >>> suggest_synonym("learning_rate", ["rounds"], {"lr": "client.lr"})
     "; did you mean 'client.lr'?"
     """
-    if (meant := _NAMES_WITHIN_A_SECTION.get(name)) and meant in known:
+    if (meant := _NAMES_WITHIN_A_SECTION.get(name.lower())) and meant in known:
         return f"; did you mean {meant!r}?"
     synonyms = _USUAL_NAMES.get(name.lower().replace("-", "_"), ())
     keys = [key for key in synonyms if key in known] or [elsewhere[key] for key in synonyms if key in elsewhere]

@@ -308,6 +308,11 @@ def _suggest_for_unknown_key(
     choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
     if choices:
         return f"; it is an option of {join_with_or(choices)}"
+    # The options of a schedule or a loss are no misplaced keys of another section.
+    if tuple(path[-2:]) in (("client", "schedule"), ("task", "loss")):
+        elsewhere = "; did you mean 'task.ignore_index'?" if name == "ignore_index" else ""
+        hint = suggest_synonym(name, known, {}) or did_you_mean(name, known) or elsewhere
+        return hint or f" (allowed here: {', '.join(known)})"
     usual_path = report.usual_key_paths.get(name, "")
     # Many sections have a `name` or a `kind`, so these keys point to none of them.
     is_misplaced = usual_path and usual_path.split(".")[0] not in path and name not in ("name", "kind")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 from dataclasses import replace
 from typing import Any
@@ -10,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyArray, LazyData
@@ -58,6 +60,9 @@ def _convert_inputs(model: HuggingFace, data: Partitioned) -> Partitioned:
         data = cast_features(data, np.int64)
     text_config = config.get_text_config()
     _check_token_ids(model, data, text_config.vocab_size, getattr(text_config, "max_position_embeddings", -1))
+    _check_token_types(model, data, text_config)
+    if model.head == "sequence_classification" and config.is_encoder_decoder:
+        _check_end_tokens(model, data, config.eos_token_id)
     return _prepare_next_token_targets(data, text_config.vocab_size) if model.head == "causal_lm" else data
 
 
@@ -129,6 +134,39 @@ def _check_token_ids(model: HuggingFace, data: Partitioned, vocabulary: int, pos
         if 0 < positions < ids.shape[1]:
             text = f"accepts at most {positions} tokens, but the data has rows of {ids.shape[1]}; truncate them"
             raise ScenarioError(f"model.path: {model.path} {text}")
+
+
+def _check_token_types(model: HuggingFace, data: Partitioned, config: Any) -> None:
+    fields = data.input_fields
+    # A config.json may hold keys that its architecture does not read.
+    count = config.type_vocab_size if "type_vocab_size" in inspect.signature(type(config)).parameters else 0
+    if not count or fields is None or "token_type_ids" not in fields.columns or is_loading_saved_scenario():
+        return
+    for x in (data.x,) if data.test is None else (data.x, data.test.x):
+        types = x[:, fields.columns["token_type_ids"]]
+        if types.min() < 0 or types.max() >= count:
+            raise ScenarioError(
+                f"model.path: {model.path} accepts token_type_ids from 0 to {count - 1}, but the data has types from "
+                f"{types.min():.0f} to {types.max():.0f}; use the model's own tokenizer, or leave token_type_ids out "
+                "of the inputs (for a tokenizer, of `model_input_names` in tokenizer_config.json)"
+            )
+
+
+def _check_end_tokens(model: HuggingFace, data: Partitioned, end: int | None) -> None:
+    """BART's and T5's classifiers read the last end token, and need equally many in all texts of a batch."""
+    if end is None or is_loading_saved_scenario():
+        return
+    fields = data.input_fields
+    for x in (data.x,) if data.test is None else (data.x, data.test.x):
+        is_end = _read_token_ids(data, x) == end
+        if fields is not None and ATTENTION_MASK in fields.columns:
+            is_end &= x[:, fields.columns[ATTENTION_MASK]] != 0
+        counts = is_end.sum(axis=1)
+        if counts.min() != counts.max():
+            raise ScenarioError(
+                f"model.path: {model.path} needs the end token {end} equally often in every text, but the data has it "
+                f"{counts.min()} to {counts.max()} times; tokenize the texts with `split_special_tokens=True`"
+            )
 
 
 def _prepare_next_token_targets(data: Partitioned, vocabulary: int) -> Partitioned:
