@@ -57,6 +57,7 @@ from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build_model, build_parameter_layout, list_trainable_parameters
+from fedsim.models.modules.input_output_hooks import pass_on_whole_output
 from fedsim.models.modules.model_output_check import (
     call_model,
     check_model_output,
@@ -74,6 +75,7 @@ from fedsim.task.metric import BatchStatistics
 from fedsim.task.metrics.accuracy import Accuracy
 from fedsim.task.output_check import compute_checked_losses, require_fitting_metrics, require_independent_examples
 from fedsim.task.scoring import Scorer, is_built_in
+from fedsim.task.whole_output import has_whole_output, takes_whole_output
 
 log = logging.getLogger(__name__)
 
@@ -173,6 +175,8 @@ class Evaluator:
         outputs = self._loss.count_output_units(targets)
         fields = find_input_fields(data)
         module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
+        if takes_whole_output(self._loss):
+            pass_on_whole_output(module)
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module = module.to(self._device)
         self._name = format_model_name(config, module)
@@ -223,7 +227,7 @@ class Evaluator:
 
     @cached_property
     def _cached_forward(self) -> CachedForward | None:
-        if not self._rules.caches_features or not self.may_cache_features:
+        if not self._rules.caches_features or not self.may_cache_features or takes_whole_output(self._loss):
             return None
         tuned = self._kernel in TUNED_KERNELS
         backbone = find_cacheable_backbone(self._config, self._module, self._read_trial_batch, tuned=tuned)
@@ -298,7 +302,8 @@ class Evaluator:
             losses = compute_checked_losses(self._scorer, output, y, self._name)
             is_random = random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, self._device)
             reject_stateful_loss(self._loss, loss_state)
-            if not is_random and not self._loss.couples_examples:
+            # A whole output cannot be cut into its examples.
+            if not is_random and not self._loss.couples_examples and not has_whole_output(output):
                 require_independent_examples(self._loss, losses, output, y)
             require_fitting_metrics(self._scorer, self.metrics, output, y)
 

@@ -59,6 +59,7 @@ from fedsim.models.modules.fisher_information import compute_fisher_information
 from fedsim.models.modules.flops import Flops, count_flops, estimate_pretrained_flops
 from fedsim.models.modules.frozen_weight_hash import compute_frozen_weights_sha256
 from fedsim.models.modules.gradient_checkpointing import enable_gradient_checkpointing
+from fedsim.models.modules.input_output_hooks import pass_on_whole_output
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.models.modules.trial_run import trial_run
@@ -66,6 +67,9 @@ from fedsim.models.modules.weight_files import load_client_weights
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss
+from fedsim.task.class_options import read_class_options
+from fedsim.task.default_loss import adapt_loss
+from fedsim.task.whole_output import takes_whole_output
 
 _GROUP_BYTES = 1 << 22
 """If clients train one at a time, the total size of the updates that are collected before they are summed."""
@@ -123,6 +127,8 @@ class Trainer:
         self._counts = data.num_examples
         targets = TargetSpec.from_data(data)
         self._loss = choose_default_loss(targets) if loss is None else loss
+        if read_class_options(self._loss):
+            self._loss = adapt_loss(self._loss, targets)
         self._outputs = self._loss.count_output_units(targets)
         self._tokens = targets.has_integer_inputs
         self.module = module = self.create_module()
@@ -192,7 +198,10 @@ class Trainer:
         """Build a new `nn.Module`. `numbers` are mixed into the seed, so that gossip clients can start differently."""
         shape = self._data.input_shape
         fields = find_input_fields(self._data)
-        return build_model(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
+        module = build_model(
+            self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields
+        )
+        return pass_on_whole_output(module) if takes_whole_output(self._loss) else module
 
     def create_client_setup(self) -> ClientSetup:
         """Return what client hooks know about the run."""

@@ -45,6 +45,7 @@ from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.model_output_check import format_model_name
 from fedsim.models.normalized_network import NormalizedNetwork
 from fedsim.task import Loss
+from fedsim.task.whole_output import takes_whole_output
 
 log = logging.getLogger(__name__)
 
@@ -80,9 +81,10 @@ class KernelFactory:
     def choose(self) -> KernelChoice:
         """Choose the kernel. A custom model or loss is first tested on a few examples."""
         choice = self._choose_for_whole_model()
-        self.features = find_client_features(
-            self.config, self.module, self.data, self.work, choice, lambda: self._read_trial_batch()[0]
-        )
+        if not takes_whole_output(self.loss):
+            self.features = find_client_features(
+                self.config, self.module, self.data, self.work, choice, lambda: self._read_trial_batch()[0]
+            )
         if self.features is None:
             return self._add_text_plan(choice)
         kernel = "sequential" if choice.tuning is None else choice.kernel
@@ -124,7 +126,7 @@ class KernelFactory:
         elif selection.may_skip_python(self.work, loss):
             with suppress(UnsupportedError):
                 return self._choose_native(sample, tokens=tokens, allows_python=False)
-        if self.device.type == "cpu" and not tokens:
+        if self.device.type == "cpu" and not tokens and not takes_whole_output(loss):
             choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
         if sample is None or choice.kernel == "quadratic":
             return choice
@@ -147,6 +149,8 @@ class KernelFactory:
             raise UnsupportedError(f"it runs on a CPU, and the device is {self.device}")
         if self.config.training_kernel_name in ("quadratic", "sequential"):
             raise UnsupportedError(f"the library has no layers for the model {self.config.name}")
+        if takes_whole_output(loss):
+            raise UnsupportedError("it computes only the logits, and the loss takes the whole output")
         selection.check_input_type(self.work, module, tokens=tokens)
         y = None if sample is None else sample[1]
         needs_two = bool((self.module_check or _BUILT_IN).running_stats_layers)

@@ -6,13 +6,15 @@ from dataclasses import replace
 
 from fedsim.core import TargetSpec
 from fedsim.task import losses
+from fedsim.task.class_options import read_class_options
 from fedsim.task.classes_first import ClassesFirstTokenCrossEntropy
 from fedsim.task.loss import Loss
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.dice import DiceLoss
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
-from fedsim.task.masked_losses import MaskedBce, MaskedCrossEntropy, PixelCrossEntropy
+from fedsim.task.masked_losses import MaskedBce, MaskedCrossEntropy, PixelCrossEntropy, WeightedCrossEntropy
+from fedsim.task.pytorch_losses import translate_loss
 from fedsim.task.shapes import ClassAxis
 
 _DEFAULTS = {
@@ -52,17 +54,21 @@ def choose_default_loss(targets: TargetSpec) -> Loss:
 
 
 def adapt_loss(loss: Loss, targets: TargetSpec, class_axis: ClassAxis | None = None) -> Loss:
-    """Return the form of a loss that handles the targets' axes and their ignored values."""
+    """Return the form of a loss that handles the targets' axes, their ignored values and the loss's options."""
+    loss = translate_loss(loss, targets)
+    options = read_class_options(loss)
     if type(loss) in (CrossEntropy, PixelCrossEntropy) and not targets.is_regression:
         if len(targets.shape) > 1:
-            return PixelCrossEntropy(class_axis=class_axis or getattr(loss, "class_axis", None))
-        if targets.has_masked_targets and not targets.shape:
-            return MaskedCrossEntropy()
+            return PixelCrossEntropy(class_axis=class_axis or getattr(loss, "class_axis", None), **options)
+        if options and "reads_log_probabilities" not in options and not targets.shape:
+            return WeightedCrossEntropy(**options)
+        if (options or targets.has_masked_targets) and not targets.shape:
+            return MaskedCrossEntropy(**options)
     is_sequence = len(targets.shape) == 1 and not targets.is_regression
     if type(loss) in (TokenCrossEntropy, CrossEntropy) and is_sequence and class_axis == 1:
-        return ClassesFirstTokenCrossEntropy()
+        return ClassesFirstTokenCrossEntropy(**options)
     if type(loss) is Bce and (targets.has_masked_targets or targets.ignores_padding):
-        return MaskedBce(output_channels=loss.output_channels)
+        return MaskedBce(output_channels=loss.output_channels, pos_weight=loss.pos_weight)
     if isinstance(loss, DiceLoss):
         return replace(loss, class_axis=class_axis, channel_axis=find_channel_axis(targets, class_axis))
     return loss

@@ -11,6 +11,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedsim.task.loss import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
+from fedsim.task.whole_output import takes_whole_output
 
 _PLAIN_OPTIONS = {"ignore_index": -100, "reduction": "none", "label_smoothing": 0.0}
 
@@ -28,6 +29,18 @@ class _CallRecorder(TorchFunctionMode):
         return result
 
 
+def weighs_classes(loss: Loss, output: Tensor, y: Tensor) -> bool:
+    """Return whether a custom loss gives class weights to PyTorch's cross-entropy of labels, on one batch."""
+    with _CallRecorder() as recorder:
+        loss.compute_per_example(output, y)
+    return any(
+        function in (functional.cross_entropy, functional.nll_loss)
+        and options.get("weight") is not None
+        and not arguments[1].is_floating_point()
+        for function, arguments, options, _ in recorder.calls
+    )
+
+
 def is_cross_entropy(loss: Loss, output: Tensor, y: Tensor, *, of_log_softmax: bool) -> bool:
     """Return whether a loss equals the cross-entropy of the model's logits, judging by its calls on one batch.
 
@@ -37,7 +50,7 @@ def is_cross_entropy(loss: Loss, output: Tensor, y: Tensor, *, of_log_softmax: b
     call = getattr(loss, "call", None)
     if call is None or loss.model_output_kind == "numbers":
         return type(loss) is CrossEntropy
-    if y.ndim != 1 or y.is_floating_point():
+    if y.ndim != 1 or y.is_floating_point() or takes_whole_output(loss):
         return False
     with _CallRecorder() as recorder:
         losses = call(output, y)

@@ -1,10 +1,13 @@
 """Custom losses and metrics: wrap a user's function or class so that a scenario can select it under `task`.
 
 A loss is a function `(output, y, **options)` that returns one value per example, or a class whose instances are such
-functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are passed as class indices from 0, or
-unchanged if the loss has the attribute `answers = "numbers"` (or `model_output_kind`, as in `Loss`). For token
-targets, the value is the mean over the example's tokens that are not -100. A loss with the attribute
-`couples_examples = True` always gets one client's whole batch, or the whole test set, and may return a scalar.
+functions. PyTorch's own losses may also return their mean (see `pytorch_losses`).
+
+Integer targets are passed as class indices from 0, or unchanged if the loss has the attribute `answers = "numbers"` (or
+`model_output_kind`, as in `Loss`). For token targets, the value is the mean over the example's tokens that are not
+-100. A loss with the attribute `couples_examples = True` always gets one client's whole batch, or the whole test set,
+and may return a scalar. A loss with `takes_whole_output = True` gets all that the model's `forward` returns, such as a
+tuple, instead of its logits.
 
 A metric is one of these, and receives outputs and targets as `Loss.reshape_for_metrics` shapes them:
 
@@ -19,12 +22,13 @@ import copy
 import inspect
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast, get_args
 
 import numpy as np
 
-from fedsim.core import TargetSpec
+from fedsim.core import FedsimError, TargetSpec
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -37,8 +41,11 @@ from fedsim.plugins.reference import PluginRef
 from fedsim.plugins.variable_change_detection import hash_module_variables, hash_variables
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, OutputKind, TokenMaskingLoss
+from fedsim.task.losses.bce import Bce
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, is_positive, to_float_arrays
+from fedsim.task.pytorch_losses import MeanLoss, create_pytorch_loss, find_mean_loss, find_pytorch_class_name
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
+from fedsim.task.whole_output import call_with_whole_output
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -68,6 +75,28 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
     own_options = [option.name for option in options if option.name == "couples_examples"]
     couples_examples = not own_options and getattr(plugin_ref.target, "couples_examples", False) is True
 
+    is_own_option = any(option.name == "takes_whole_output" for option in options)
+    takes_whole_output = not is_own_option and getattr(plugin_ref.target, "takes_whole_output", False) is True
+    if takes_whole_output and couples_examples:
+        why = "has both `takes_whole_output` and `couples_examples`, but only the test set's logits can be joined"
+        raise build_invalid_plugin_error(extension_point, plugin_ref, f"{why}; write a training loop (client.work)")
+    pytorch_name = None if couples_examples else find_pytorch_class_name(plugin_ref.target)
+
+    def create_loss(self: Any) -> Any:
+        if pytorch_name is None:
+            return call(self)
+        return create_pytorch_loss(plugin_ref.target, pytorch_name, self.options())
+
+    def read_mean_loss(self: Any) -> MeanLoss | None:
+        # The first batch reports a loss that cannot be created.
+        with suppress(FedsimError):
+            return self.call if isinstance(self.call, MeanLoss) else None
+        return None
+
+    def read_output_kind(self: Any) -> OutputKind:
+        mean = find_mean_loss(self)
+        return mean.output_kind if mean is not None and output_kind == "any" else cast("OutputKind", output_kind)
+
     def call_loss(self: Any, output: Tensor, y: Tensor) -> Any:
         result = self.call(output, y)
         return result.expand(len(y)) if couples_examples and getattr(result, "shape", None) == () else result
@@ -76,6 +105,8 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         y = trim_target_padding(output, y)
         needs_reshape = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
+            if takes_whole_output:
+                return _require_one_value_per_example(plugin_ref, call_with_whole_output(self.call, output, y), len(y))
             if needs_reshape and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
                 return _require_one_value_per_example(plugin_ref, call_loss(self, output.reshape(y.shape), y), len(y))
             result = call_loss(self, output, y)
@@ -90,12 +121,19 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
 
     methods = {
         "compute_per_example": compute_per_example,
-        "call": _make_property_reporting_user_errors(call, plugin_ref, "call"),
+        "call": _make_property_reporting_user_errors(create_loss, plugin_ref, "call"),
         "hash_internal_state": hash_internal_state,
         "model_output_kind": output_kind,
         "couples_examples": couples_examples,
+        "_takes_whole_output": takes_whole_output,
         "default_metric_names": _DEFAULT_METRICS.get(output_kind, ()),
     }
+    if pytorch_name is not None:
+        methods |= {
+            "_mean_loss": property(read_mean_loss),
+            "model_output_kind": property(read_output_kind),
+            "default_metric_names": property(lambda self: _DEFAULT_METRICS.get(self.model_output_kind, ())),
+        }
     return build_plugin_config(
         extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods, later_members=own_options
     )
@@ -117,12 +155,19 @@ class CustomLoss(TokenMaskingLoss):
         """
         if self.model_output_kind == "risk":
             return 1
-        if self.model_output_kind == "yes or no" and targets.shape and targets.num_classes <= 2:
+        has_elements = bool(targets.shape) or find_mean_loss(self) is not None
+        if self.model_output_kind == "yes or no" and has_elements and targets.num_classes <= 2:
             return targets.size
         return choose_default_loss(targets).count_output_units(targets)
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
-        """Return None (no error), because fedsim cannot check which targets a user's loss function supports."""
+        """Return an error message if one of PyTorch's losses cannot read the targets. Other losses are trusted."""
+        mean = find_mean_loss(self)
+        if mean is not None and targets.has_masked_targets:
+            advice = "use a cross-entropy, or bce without `weight`"
+            return f"{mean.name} cannot leave out the ignored targets of these data; {advice}"
+        if mean is not None and mean.output_kind == "yes or no":
+            return Bce().find_target_mismatch(targets)
         return None
 
     def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
@@ -280,7 +325,9 @@ def _require_one_value_per_example(plugin_ref: PluginRef, result: Any, count: in
     if not isinstance(result, torch.Tensor) or result.shape != (count,):
         got = f"a tensor of shape {tuple(result.shape)}" if isinstance(result, torch.Tensor) else type(result).__name__
         text = f"must return one value per example, shape ({count},); got {got}"
-        if getattr(result, "shape", None) == ():
+        if find_pytorch_class_name(plugin_ref.target) is not None:
+            text += "; with one of PyTorch's losses, use `reduction: mean`"
+        elif getattr(result, "shape", None) == ():
             text += "; do not reduce over the batch. A loss that compares examples needs `couples_examples = True`"
         raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
     return result

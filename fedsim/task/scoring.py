@@ -15,6 +15,7 @@ from fedsim.task.losses.dice import DiceLoss
 from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.overlap import OverlapMetric
+from fedsim.task.pytorch_losses import find_mean_loss
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise, flatten_channels, flatten_class_scores
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
@@ -58,6 +59,14 @@ class Scorer:
 
     def measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
         """Return each metric's statistics of one batch."""
+        mean = find_mean_loss(self.loss)
+        if mean is not None and mean.name == "BCELoss":
+            # The model returns probabilities, and the built-in metrics read logits.
+            logits = output.logit(1e-7)
+            return [self._measure([metric], logits if is_built_in(metric) else output, y)[0] for metric in metrics]
+        return self._measure(metrics, output, y)
+
+    def _measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
         if self.reads_masks:
             return [metric.measure(*self._arrange_masks(metric, output, y)) for metric in metrics]
         if not metrics:

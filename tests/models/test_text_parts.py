@@ -27,6 +27,7 @@ WITHOUT_DROPOUT = {
     "xlnet": {"dropout": 0.0, "summary_last_dropout": 0.0},
 }
 LORA = {"model.lora": {"rank": 2, "targets": "all-linear"}}
+BALANCED_AND_SMOOTH = {"class_weights": "balanced", "label_smoothing": 0.1}
 LEFT_PADDED = """
 import numpy as np
 
@@ -94,6 +95,8 @@ def measure(experiment):
         ("llama", "left", {}),
         ("llama", "conversations", LORA | {"client.gradient_checkpointing": True}),
         ("gemma2", "answers", LORA),
+        ("bert", "labels", {"task.loss": {"kind": "torch.nn:CrossEntropyLoss", "weight": [1, 4, 9]}}),
+        ("gpt2", "answers", {"task.loss": {"kind": "token_cross_entropy", **BALANCED_AND_SMOOTH}}),
     ],
 )
 def test_losses_gradients_and_metrics_are_those_of_the_padded_batch(family, data, overrides, monkeypatch):

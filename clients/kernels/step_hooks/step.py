@@ -34,8 +34,10 @@ from fedsim.clients.kernels.step_hooks.models import (
     StepModel,
     split_into_named_tensors,
 )
-from fedsim.core import Layout, rng
+from fedsim.core import Layout, ScenarioError, rng
 from fedsim.plugins.errors import PluginNonFiniteError
+from fedsim.task.pytorch_losses import WEIGHTED_MEAN_COUPLES, has_weighted_mean
+from fedsim.task.whole_output import has_whole_output
 
 Reports = dict[str, Tensor]
 
@@ -330,6 +332,9 @@ class Step:
         return self.lane.runner.loss.compute_batch_mean(output, y)
 
     def replace_output(self, loss: Tensor, output: Tensor) -> Tensor:
+        if has_whole_output(self.output):
+            cause = "takes the model's whole output, but a method such as fedlc or fedrs replaces only its logits"
+            raise ScenarioError(f"task.loss: {cause}; adjust the logits in your loss, and remove that method")
         new = self.compute_loss(output, self.y)
         assert self.task_loss is not None, "only adjust_loss has an output"
         return new if loss is self.task_loss else loss - self.task_loss + new
@@ -369,6 +374,7 @@ class Step:
 
     def per_example_gradients(self) -> Tensor:
         self._reject_in_loss_hook("per_example_gradients")
+        self._reject_weighted_mean("per_example_gradients")
         # For all clients of a lane at once, they would not fit in memory.
         self._get_single_row()
         if not len(self.x):
@@ -378,6 +384,7 @@ class Step:
 
     def sum_clipped_gradients(self, bound: float) -> Tensor:
         self._reject_in_loss_hook("sum_clipped_gradients")
+        self._reject_weighted_mean("sum_clipped_gradients")
         self._get_single_row()
         if not len(self.x):
             return torch.zeros_like(self.params)
@@ -450,6 +457,10 @@ class Step:
     def _differentiate_example(self, model: StepModel, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         step = self.copy_with(x=x[None], y=y[None], known_positions=None, reports={}, is_vmapped=True)
         return step._differentiate(model)
+
+    def _reject_weighted_mean(self, name: str) -> None:
+        if has_weighted_mean(self.lane.runner.loss):
+            raise ValueError(f"step.{name} needs independent examples, but {WEIGHTED_MEAN_COUPLES}")
 
     def _reject_in_loss_hook(self, name: str) -> None:
         if self.prediction is not None:

@@ -32,6 +32,7 @@ from fedsim.models.modules.input_output_hooks import find_forward_keyword_names,
 from fedsim.models.modules.torch_private import compute_gradients
 from fedsim.system.heap_growth import HeapTrimmer
 from fedsim.task import Loss
+from fedsim.task.class_options import read_class_options
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 
 
@@ -100,6 +101,8 @@ class TextParts:
         output = compute_model_output(self.run, part, precision)
         if part.targets is None:
             return self._loss.compute_batch_mean(output, y[part.rows])
+        if read_class_options(self._loss):
+            return self._loss.compute_batch_mean(output, part.targets)
         return compute_mean_token_loss(output.flatten(0, 1), part.targets.flatten())
 
     def classify(self, x: Tensor) -> Tensor:

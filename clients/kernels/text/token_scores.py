@@ -9,7 +9,6 @@ from functools import reduce
 from torch import Tensor
 
 from fedsim.clients.kernels.text.parts import TextParts
-from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.scoring import Scorer
 
@@ -30,14 +29,15 @@ class TokenScorer:
 
     def score(
         self, metrics: Sequence[TaskMetric], x: Tensor, y: Tensor
-    ) -> tuple[tuple[float, int], list[BatchStatistics]]:
-        """Return the summed loss with the number of targets, and each metric's statistics."""
+    ) -> tuple[tuple[float, float], list[BatchStatistics]]:
+        """Return the summed loss with the targets' total weight, and each metric's statistics."""
+        loss = self.scorer.loss
         total = 0.0
-        count = 0
+        count = 0.0
         measured = []
         for logits, targets in self.text.predict_tokens(x, y):
-            known = int((targets != IGNORE_INDEX).sum())
-            total += known * float(self.scorer.loss.compute_batch_mean(logits, targets))
+            known = float(loss.compute_example_weights(targets.T).double().sum())
+            total += known * float(loss.compute_batch_mean(logits, targets))
             count += known
             measured.append(self.scorer.measure(metrics, logits, targets))
         return (total, count), [reduce(metric.add, [one[k] for one in measured]) for k, metric in enumerate(metrics)]

@@ -6,7 +6,7 @@ The model is built here only if the targets leave a choice.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
@@ -17,7 +17,9 @@ from torch import Tensor, nn
 
 from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.errors import raise_first_problem
 from fedsim.core.model_input_fields import ATTENTION_MASK, find_input_fields
+from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned
 from fedsim.data.reading.target_doubts import (
     explain_doubtful_classes,
@@ -36,17 +38,25 @@ from fedsim.data.reading.token_windows import LEAF_ALPHABET
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.data.traits import read_data_traits
+from fedsim.engine.experiment.huggingface_labels import list_class_names
+from fedsim.engine.experiment.loss_options import (
+    compute_balanced_weights,
+    find_ignore_index,
+    mask_label_ignored_by_loss,
+)
 from fedsim.engine.experiment.target_maps import keep_targets_in_place
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.linear_regression import LinearRegression
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import build_model
-from fedsim.models.modules.input_output_hooks import unpack_dict_inputs
+from fedsim.models.modules.input_output_hooks import pass_on_whole_output, unpack_dict_inputs
 from fedsim.plugins.errors import PluginError
 from fedsim.scenario import Scenario
 from fedsim.task import LearningTask, Loss, choose_default_loss
+from fedsim.task.class_options import ClassOptions, read_class_options
 from fedsim.task.default_loss import adapt_loss
+from fedsim.task.loss_detection import weighs_classes
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.dice import DiceLoss
@@ -55,8 +65,10 @@ from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metrics import find_builtin_metric
 from fedsim.task.output_check import TaskMismatchError, describe_shapes
+from fedsim.task.pytorch_losses import find_mean_loss, translate_loss
 from fedsim.task.scoring import Scorer
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise
+from fedsim.task.whole_output import takes_whole_output
 
 _MAX_TRIAL_VALUES = 1 << 24
 """A model is not tried with one output per element if that could give an example more values than this."""
@@ -67,7 +79,9 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
     task = scenario.task or LearningTask()
     if task.ignore_index is not None:
         data = mask_ignored_targets(data, task.ignore_index)
-    loss = task.loss or choose_default_loss(TargetSpec.from_data(data))
+    data = mask_label_ignored_by_loss(data, task.loss)
+    targets = TargetSpec.from_data(data)
+    loss = translate_loss(task.loss or choose_default_loss(targets), targets)
     if loss.model_output_kind in ("numbers", "risk"):
         data = convert_labels_to_regression_targets(data)
     if loss.model_output_kind == "classes" and not loss.is_custom:
@@ -141,6 +155,11 @@ class TaskChoice:
         self._outputs: dict[int, Tensor | None] = {}
         self._notes: list[tuple[str, str]] = []
         self._finds_class_axis = get_behaviors().finds_class_axis_of_sequences
+        if self._given.loss is not None and find_mean_loss(self._given.loss) is not None:
+            output = self.run_model(TokenCrossEntropy()) if self._targets.kind == "binary labels" else None
+            has_class_axis = output is not None and output.ndim == len(self._targets.shape) + 2
+            loss = translate_loss(self._given.loss, self._targets, has_class_axis=has_class_axis)
+            self._given = replace(self._given, loss=loss)
 
     @cached_property
     def trial_batch(self) -> tuple[Tensor, Tensor]:
@@ -158,7 +177,7 @@ class TaskChoice:
 
     def build_module(self, loss: Loss) -> nn.Module:
         """Build the model for this loss."""
-        return build_model(
+        module = build_model(
             self.scenario.model,
             self.data.input_shape,
             loss.count_output_units(self._targets),
@@ -166,6 +185,7 @@ class TaskChoice:
             tokens=self._targets.has_integer_inputs,
             fields=find_input_fields(self.data),
         )
+        return pass_on_whole_output(module) if takes_whole_output(loss) else module
 
     def _try_model(self, loss: Loss, x: Tensor) -> Tensor | None:
         try:
@@ -226,6 +246,17 @@ class TaskChoice:
     @cached_property
     def loss(self) -> Loss:
         """The given or guessed loss, in the form that fits the targets and the model."""
+        loss = self._adapt_loss()
+        if not isinstance(loss, ClassOptions) or loss.class_weights != "balanced" or self._targets.is_regression:
+            return loss
+        count = self._targets.num_classes
+        # A model may have spare outputs.
+        if (output := self.run_model(loss)) is not None:
+            axes = find_class_axes(output.shape, self.trial_batch[1].shape, self._class_axis)
+            count = max(count, output.shape[axes[0] if axes else -1])
+        return replace(loss, class_weights=compute_balanced_weights(self.data, count))
+
+    def _adapt_loss(self) -> Loss:
         targets = self._targets
         loss = adapt_loss(self._given.loss or self._guess_loss(), targets, self._class_axis)
         if isinstance(loss, DiceLoss) or (isinstance(loss, ElementwiseLoss) and targets.pixel_axes):
@@ -301,7 +332,10 @@ class TaskChoice:
 
     def _check_keys(self) -> None:
         targets = self._targets
-        if self._given.ignore_index is not None and not isinstance(self.data, Partitioned):
+        if isinstance(self._given.loss, ClassOptions):
+            raise_first_problem("task.loss", self._given.loss.find_problems())
+        ignores_label = find_ignore_index(self.scenario.task and self.scenario.task.loss) is not None
+        if (self._given.ignore_index is not None or ignores_label) and not isinstance(self.data, Partitioned):
             advice = "return -100 as an unknown target, and give the data the attribute `has_masked_targets = True`"
             raise ScenarioError(f"task.ignore_index: cannot change data that is generated on demand; {advice}")
         has_steps = targets.kind == "tokens" or isinstance(self.loss, TokenCrossEntropy)
@@ -361,7 +395,14 @@ class TaskChoice:
         """Return the line that names the task and the loss."""
         origin = " (chosen from the targets)" if self._given.loss is None else ""
         moves = f"; {self._mover} moves the targets too" if self._mover and self._targets.pixel_axes else ""
-        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{moves}"
+        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{self._describe_class_weights()}{moves}"
+
+    def _describe_class_weights(self) -> str:
+        weights = read_class_options(self.loss).get("class_weights")
+        if weights is None or self._targets.shape or not isinstance(self.data, Partitioned):
+            return ""
+        pairs = zip(list_class_names(self.data), weights, strict=False)
+        return f", class weights {join_names_for_message([f'{name}: {weight:.3g}' for name, weight in pairs])}"
 
     @property
     def _mover(self) -> str | None:
@@ -396,6 +437,17 @@ class TaskChoice:
             yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
         if doubt := self._doubt_ignore_index():
             yield "task.ignore_index", doubt
+        if self._weighs_each_example():
+            text = (
+                "gives each example a loss with class weights, and fedsim divides their sum by the number of examples. "
+                "PyTorch's mean divides by the sum of their weights, so the loss and the steps are PyTorch's times the "
+                "batch's mean weight"
+            )
+            is_needed = self.scenario.privacy is not None and self.scenario.privacy.kind == "dp_sgd"
+            advice = (
+                "DP-SGD needs this" if is_needed else "for PyTorch's mean, use `class_weights` or `reduction: mean`"
+            )
+            yield "task.loss", f"{text}; {advice}"
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
             text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
@@ -405,6 +457,19 @@ class TaskChoice:
             yield "task.class_axis", f"{text}; write 1 for (batch, classes, time), or -1 to confirm"
         if self._mover and task.move_targets is None and (doubt := self._find_doubt_about_moving()):
             yield self._mover, doubt
+
+    def _weighs_each_example(self) -> bool:
+        loss = self.loss
+        if not loss.is_custom or loss.couples_examples or self._targets.is_regression:
+            return False
+        y = self.trial_batch[1]
+        output = self.run_model(loss)
+        if output is None:
+            output = torch.zeros(*y.shape, self._targets.num_classes)
+        # The loss may need other outputs than these.
+        with suppress(Exception), random_generators.restoring_generators(y.device):
+            return weighs_classes(loss, output if takes_whole_output(loss) else output.clone(), y.clone())
+        return False
 
     def _find_doubt_about_moving(self) -> str | None:
         targets = self._targets

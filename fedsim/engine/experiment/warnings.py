@@ -12,6 +12,7 @@ from fedsim.core import ClientHooks
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.sequence_warnings import find_sequence_warnings
+from fedsim.engine.experiment.unused_parameters import find_unused_parameter_warnings
 from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_clashes, warn_about_unused_methods
 from fedsim.plugins.hook_collection import BorrowedHooks
 from fedsim.scenario.checks.idle_settings import find_empty_shares, walk_scenario
@@ -65,6 +66,7 @@ def _find_misread_inputs(experiment: Experiment, server_side: tuple[object, ...]
     if experiment.task is not None:
         yield from experiment.task_choice.find_warnings()
         yield from find_sequence_warnings(experiment)
+        yield from find_unused_parameter_warnings(experiment)
     custom = [type(part).__name__ for part in server_side if part is not None and is_users(part)]
     if custom and experiment.population.held_out is not None:
         cause = f"renumbers the clients that train from 0, so the `cohort.clients` of {custom[0]} are not their IDs"

@@ -19,6 +19,7 @@ from fedsim.compat.type_hints import signature
 from fedsim.core import ScenarioError
 from fedsim.core.model_input_fields import ATTENTION_MASK, InputFields
 from fedsim.models.modules import torch_private
+from fedsim.task.whole_output import attach_whole_output
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of a call."""
@@ -141,8 +142,16 @@ class LogitsHook:
     """None if the module takes named inputs."""
     selects: bool = True
     """False if the module returns more than its logits only when its caller asks for that."""
+    passes_on_output: bool = False
+    """Whether the logits carry the whole output, for a loss that takes it."""
 
     def __call__(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> Any:
+        logits = self._find_logits(args, kwargs, output)
+        if self.passes_on_output and isinstance(logits, Tensor) and not isinstance(output, Tensor):
+            return attach_whole_output(logits, output)
+        return logits
+
+    def _find_logits(self, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> Any:
         if "labels" in kwargs:
             return output
         is_plain_call = self.input_shape is None or (len(args) == 1 and not kwargs)
@@ -207,9 +216,20 @@ def select_logits(module: nn.Module, output: Any) -> Any:
 
 def keep_requested_outputs(module: nn.Module) -> None:
     """Stop selecting the logits from a module's tuples and mappings."""
-    for key, hook in torch_private.get_forward_hooks(module).items():
+    _change_logits_hook(module, selects=False)
+
+
+def pass_on_whole_output(module: nn.Module) -> nn.Module:
+    """Let a module's logits carry the tuple or mapping from which they are selected, and return the module."""
+    _change_logits_hook(module, passes_on_output=True)
+    return module
+
+
+def _change_logits_hook(module: nn.Module, **changes: Any) -> None:
+    hooks = torch_private.get_forward_hooks(module)
+    for key, hook in hooks.items():
         if isinstance(hook, LogitsHook):
-            torch_private.get_forward_hooks(module)[key] = replace(hook, selects=False)
+            hooks[key] = replace(hook, **changes)
 
 
 @contextmanager

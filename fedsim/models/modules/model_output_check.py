@@ -72,6 +72,10 @@ def check_model_output(output: Any, model_name: str) -> Tensor:
         problem = f"model: {model_name} returns {type(output).__name__} from its forward pass, not a tensor"
         if entries := [f"{key} {tuple(entry.shape)}" for key, entry in list_output_tensors(output).items()]:
             problem += f"; return only the logits, or set model.logits to their key, one of: {', '.join(entries)}"
+            problem += (
+                ". The loss then gets only that entry; to train on all of them, also set task.loss to a function with "
+                "the attribute `takes_whole_output = True`, or write a training loop (client.work)"
+            )
         raise ScenarioError(problem)
     if output.isnan().any():
         raise ScenarioError(

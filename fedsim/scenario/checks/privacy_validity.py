@@ -25,6 +25,9 @@ from fedsim.scenario.sections import ProbeConfig
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.shorthands.base import FedAvgVariant
+from fedsim.task import LearningTask
+from fedsim.task.class_options import read_class_options
+from fedsim.task.pytorch_losses import WEIGHTED_MEAN_COUPLES, has_weighted_mean
 
 WITHOUT_DELTA = "the run works without `privacy.delta`, and then reports no epsilon"
 UNRELATED_SECTIONS = frozenset(
@@ -58,6 +61,21 @@ def check_privacy_options(privacy: Privacy, client: LocalTrainingConfig, probe: 
         yield ("client", "accumulate"), "does not apply to dp_sgd, which samples one batch; raise batch_size instead"
     if privacy.kind == "dp_sgd" and client.carry_batches:
         yield ("client", "carry_batches"), "does not apply to dp_sgd, which samples every batch anew; remove it"
+
+
+@register_check("privacy")
+def check_examples_are_weighed_alone(privacy: Privacy, task: LearningTask | None) -> ProblemIterator:
+    """Reject class weights through which one example changes the gradients of others under DP-SGD."""
+    if privacy.kind != "dp_sgd" or task is None or not has_weighted_mean(task.loss):
+        return
+    text = f"dp_sgd clips each example's own gradient, but {WEIGHTED_MEAN_COUPLES}"
+    if _balances_classes(task):
+        text = f"`balanced` counts the labels of all training data without noise, so give fixed weights. Also, {text}"
+    yield ("task", "loss"), text
+
+
+def _balances_classes(task: LearningTask | None) -> bool:
+    return task is not None and read_class_options(task.loss).get("class_weights") == "balanced"
 
 
 @register_check("privacy")
@@ -180,6 +198,8 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.scale_label", "computes the label's mean and deviation from the clients' data"
     if read_data_traits(scenario.data).missing == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
+    if _balances_classes(scenario.task):
+        yield "task.loss.class_weights", "counts the labels of all clients' data"
     for path, part in walk_availability(scenario):
         if isinstance(part, LabelDirichlet):
             yield ".".join(path), "chooses the cohorts from the clients' labels"

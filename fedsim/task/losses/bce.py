@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
+
+from annotated_types import Ge
 
 from fedsim.core import TargetSpec
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.task.loss import OutputKind
 from fedsim.task.losses.elementwise import ElementwiseLoss
 
@@ -22,6 +25,11 @@ class Bce(ElementwiseLoss):
     """
 
     kind: Literal["bce"] = "bce"
+    pos_weight: Annotated[float, Ge(0)] | tuple[Annotated[float, Ge(0)], ...] | None = field(
+        default=None, metadata=ADDED_LATER
+    )
+    """The factor of the term -y log s(output), as in PyTorch: one number, or one for each label of an example."""
+
     model_output_kind: ClassVar[OutputKind] = "yes or no"
     default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
     has_analytic_gradient: ClassVar[bool] = True
@@ -30,10 +38,15 @@ class Bce(ElementwiseLoss):
         """Return the binary cross-entropy between each logit and its target."""
         from torch.nn.functional import binary_cross_entropy_with_logits
 
-        return binary_cross_entropy_with_logits(output, y, reduction="none")
+        factors = None if self.pos_weight is None else output.new_tensor(self.pos_weight)
+        return binary_cross_entropy_with_logits(output, y, reduction="none", pos_weight=factors)
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
-        """Return an error message if the targets have more than two classes."""
+        """Return an error message if the targets have more than two classes, or do not fit `pos_weight`."""
+        count = targets.size if len(targets.shape) == 1 else 1
+        if isinstance(self.pos_weight, tuple | list) and len(self.pos_weight) not in (1, count):
+            advice = f"give one number, or a list of {count}" if count > 1 else "give one number"
+            return f"pos_weight has {len(self.pos_weight)} numbers, but a target has shape {targets.shape}; {advice}"
         if targets.num_classes > 2:
             return (
                 f"bce is for targets 0 and 1, but there are {targets.num_classes} labels; use cross_entropy, or set "
@@ -60,5 +73,9 @@ class Bce(ElementwiseLoss):
         output = logits + bias.unsqueeze(1)
         wanted = y.reshape(logits.shape).to(logits.dtype)
         losses = self.compute_loss_per_element(output, wanted).mean(2).mul_(scale).sum(1)
+        if self.pos_weight is not None:
+            positive = wanted * output.new_tensor(self.pos_weight)
+            errors = output.sigmoid_().mul_(1 - wanted + positive).sub_(positive)
+            return losses, errors.div_(logits.shape[2]).mul_(scale.unsqueeze(2))
         # In place, because the losses are already computed.
         return losses, output.sigmoid_().sub_(wanted).div_(logits.shape[2]).mul_(scale.unsqueeze(2))

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
+from fedsim.task.class_options import ClassOptions
 from fedsim.task.loss import Loss, OutputKind
 
 if TYPE_CHECKING:
@@ -13,12 +14,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class CrossEntropy(Loss):
+class CrossEntropy(ClassOptions, Loss):
     """Softmax cross-entropy, -log softmax(output)[y], with one output per class.
 
     The target is one label, or a mask of labels. For masks, the outputs are (batch, classes, ...), and the loss is the
     mean over the batch's pixels that `task.ignore_index` does not leave out.
     """
+
+    # These methods are those of the plain loss. With any option, `adapt_loss` chooses another form.
 
     kind: Literal["cross_entropy"] = "cross_entropy"
     model_output_kind: ClassVar[OutputKind] = "classes"

@@ -7,6 +7,13 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.task.class_options import (
+    ClassOptions,
+    average_labels,
+    compute_label_losses,
+    read_class_options,
+    weigh_labels,
+)
 from fedsim.task.loss import OutputKind, TokenMaskingLoss
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
@@ -15,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class TokenCrossEntropy(TokenMaskingLoss):
+class TokenCrossEntropy(ClassOptions, TokenMaskingLoss):
     """Softmax cross-entropy for token sequences, averaged over all tokens whose target is not -100.
 
     The model returns logits of the shape (batch, length, vocabulary) or (batch, vocabulary, length).
@@ -27,6 +34,9 @@ class TokenCrossEntropy(TokenMaskingLoss):
 
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return each sequence's mean cross-entropy over its unmasked tokens, or 0 if all of them are masked."""
+        y = _align_targets(output, y)
+        if read_class_options(self):
+            return average_labels(self, compute_label_losses(self, output, y), y)
         losses, counts = _compute_token_losses(output, y)
         return losses.mean(1) / (counts.clamp(min=1) / losses.shape[1])  # The divisor is 1 if nothing is masked.
 
@@ -34,10 +44,19 @@ class TokenCrossEntropy(TokenMaskingLoss):
         """Return the mean loss over the batch's unmasked tokens as a scalar tensor, or 0 if it has none."""
         import torch
 
+        y = _align_targets(output, y)
+        if read_class_options(self):
+            return average_labels(self, compute_label_losses(self, output, y)[None], y[None])[0]
         losses, counts = _compute_token_losses(output, y)
         count = counts.sum()
         # The two means differ only in rounding. With masks, the gradient is bitwise that of transformers.
         return torch.where(count == losses.numel(), losses.mean(1).mean(), losses.sum() / count.clamp(min=1))
+
+    def compute_example_weights(self, y: Tensor) -> Tensor:
+        """Return the mean weight of each sequence's tokens, in which a masked one has the weight 0."""
+        if self.class_weights is None:
+            return super().compute_example_weights(y)
+        return weigh_labels(self, y).reshape(len(y), -1).mean(1)
 
     def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the model needs per token, which is the vocabulary size."""
@@ -55,13 +74,17 @@ class TokenCrossEntropy(TokenMaskingLoss):
         return select_unmasked_tokens(output, y)
 
 
+def _align_targets(output: Tensor, y: Tensor) -> Tensor:
+    y = trim_target_padding(output, y)
+    if output.shape[:-1] != y.shape:
+        raise ValueError("token_cross_entropy needs outputs (batch, length, vocabulary) for targets (batch, length)")
+    return y
+
+
 def _compute_token_losses(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
     """Return the cross-entropy of each token (0 if it is masked), and each sequence's number of unmasked tokens."""
     from torch.nn.functional import cross_entropy
 
-    y = trim_target_padding(output, y)
-    if output.shape[:-1] != y.shape:
-        raise ValueError("token_cross_entropy needs outputs (batch, length, vocabulary) for targets (batch, length)")
     # Flatten, because the form for (B, V, T) has no deterministic kernel on a GPU.
     losses = cross_entropy(output.flatten(0, -2), y.flatten(), reduction="none", ignore_index=IGNORE_INDEX)
     return losses.reshape(len(y), -1), (y != IGNORE_INDEX).reshape(len(y), -1).sum(1)

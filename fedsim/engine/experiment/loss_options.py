@@ -1,0 +1,59 @@
+"""The options of a loss that need the data: balanced class weights, and PyTorch's own `ignore_index`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from fedsim.core import ClientData, ScenarioError, TargetSpec
+from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.data import Partitioned
+from fedsim.data.reading.targets import map_targets, mask_ignored_targets
+from fedsim.task import Loss
+from fedsim.task.pytorch_losses import find_mean_loss
+
+_COUNTED_LABELS = 1 << 22
+"""So many labels are read at once. Masks may be on disk."""
+
+
+def find_ignore_index(loss: Loss | None) -> int | None:
+    """Return the label other than -100 that one of PyTorch's losses ignores."""
+    mean = find_mean_loss(loss)
+    ignored = IGNORE_INDEX if mean is None else getattr(mean.module, "ignore_index", IGNORE_INDEX)
+    return None if ignored == IGNORE_INDEX else ignored
+
+
+def mask_label_ignored_by_loss(data: Partitioned, loss: Loss | None) -> Partitioned:
+    """Replace that label with -100. As in PyTorch, the classes after it keep their outputs and their weights."""
+    ignored = find_ignore_index(loss)
+    mean = find_mean_loss(loss)
+    if ignored is None or mean is None:
+        return data
+    are_indices = data.values is None or np.array_equal(data.values, np.arange(data.num_classes))
+    has_weight = mean.module.weight is not None and ignored < len(mean.module.weight)
+    keeps_output = ignored < data.num_classes - 1 or (ignored < data.num_classes and has_weight)
+    if ignored < 0 or not are_indices or not keeps_output or data.clean_y is not None:
+        return mask_ignored_targets(data, ignored)
+    masked = map_targets(data, lambda y: np.where(y == ignored, IGNORE_INDEX, y))
+    return replace(masked, has_masked_targets=True)
+
+
+def compute_balanced_weights(data: ClientData, num_outputs: int) -> tuple[float, ...]:
+    """Return scikit-learn's balanced weights of the classes in the training data, and 1 for any other class."""
+    counts = np.zeros(num_outputs, np.int64)
+    targets = TargetSpec.from_data(data)
+    if isinstance(data, Partitioned):
+        size = max(1, _COUNTED_LABELS // targets.size)
+        for first in range(0, len(data.order), size):
+            labels = np.asarray(data.y[data.order[first : first + size]])
+            counts += np.bincount(labels[labels != IGNORE_INDEX], minlength=num_outputs)
+    elif targets.shape:
+        raise ScenarioError(
+            "task.loss.class_weights: `balanced` cannot count tokens or pixels that are generated on demand; give a "
+            "list of weights"
+        )
+    else:
+        counts[: data.num_classes] = data.label_counts().sum(axis=0)
+    weights = counts.sum() / (max(1, np.count_nonzero(counts)) * counts.clip(min=1))
+    return tuple(np.where(counts, weights, 1.0).tolist())
