@@ -29,6 +29,8 @@ compare:
 
 evaluate: {every: 500, update_variance: false}
 
+engine: {nodes: 1}
+
 card:
   title: The self-repellent walk on a ring of five quadratics, against the limit of its error
   source:

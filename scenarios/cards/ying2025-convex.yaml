@@ -34,6 +34,8 @@ across:
 
 evaluate: {every: 2}
 
+engine: {nodes: 1}
+
 card:
   title: FOCUS on least squares, with all clients, four uniform ones, or four of unequal chances
   source:

@@ -41,6 +41,7 @@ CASES: dict[str, dict[str, Any]] = {
         if issubclass(kind, Rule)
     },
     "scaffnew": {"strategy": {"name": "scaffnew"}, **EVERYBODY, "faults": None, "on_client_error": "fail"},
+    "focus": {"strategy": {"name": "focus"}, "client": {"local_epochs": 1, "batch_size": 8, "lr": 0.01}},
     "collusion": {
         "attack": {"kind": "alie", "share": 0.3},
         "strategy": {"name": "median", "over": "stored", "worker_momentum": 0.5},

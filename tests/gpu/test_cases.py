@@ -73,7 +73,7 @@ for name in ("adamw", "adagrad"):
 for name in ("feddyn", "amplified_scaffold", "fedadmm", "mime-lite", "fedhyper"):
     add(f"correction {name}", strategy={"name": "fedavg", "correction": {"name": name}})
 add("correction scaffnew", {"local_steps": 1}, strategy={"name": "scaffnew"}, participation={"kind": "full"})
-for name in ("fedstale", "fedvarp", "mifa", "fedau", "fednova", "fedexp", "fisher"):
+for name in ("fedstale", "fedvarp", "mifa", "fedau", "fednova", "fedexp", "fisher", "focus"):
     add(f"strategy {name}", strategy={"name": name})
 for name in ("fedawe", "fedpbc", "fedsteer"):
     add(f"strategy {name}", strategy={"name": name})

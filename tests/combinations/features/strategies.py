@@ -39,7 +39,6 @@ STRATEGIES = {
     "feddyn": strategy("feddyn", alpha=0.1),
     "fedstale": strategy("fedstale", probabilities="estimated"),
     "fedstale_recent": strategy("fedstale_recent", max_age=2),
-    "focus": strategy("focus", server_lr=0.25),
     "fedstale-auto": strategy("fedstale", beta="auto", probabilities=PROBABILITIES),
     "fedstale-per-client": strategy("fedstale", beta="per_client", probabilities=PROBABILITIES),
     "fedsteer": strategy("fedsteer", core_size=2, selection_rounds=2, probabilities=PROBABILITIES),
@@ -52,7 +51,6 @@ STRATEGIES = {
         f"clustered-{inner}": strategy("clustered", after=2, clusters=2, inner={"name": inner})
         for inner in ("fedvarp", "scaffold", "fedawe")
     },
-    "clustered-members": strategy("clustered", after=2, clusters=2, cluster_start="members", cluster_by="state"),
     "ifca": strategy("ifca", clusters=2),
     "ifca-mifa": strategy("ifca", clusters=2, inner={"name": "mifa"}),
     "prototypes": strategy(plugin("pipeline.py:Prototypes"), "uploads"),
@@ -64,6 +62,8 @@ STRATEGIES = {
     "bucketing": strategy("geometric_median", "robust", preaggregate=["bucketing"], worker_momentum=0.5),
     "noise": strategy("fedavg", normalise="population", server_noise=0.5, keys=CLIPPED),
     "epsilon": strategy("fedavg", normalise="population", server_noise=1.0, dp_delta=1e-3, keys=CLIPPED),
+    "focus": strategy("focus", server_lr=0.25),
+    "clustered-members": strategy("clustered", after=2, clusters=2, cluster_start="members", cluster_by="state"),
 }
 CORRECTIONS = {
     "+scaffold": correction("scaffold"),
