@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, MutableMapping
 from importlib import import_module
 from pkgutil import iter_modules
-from typing import Any, cast, get_args
+from typing import Any, Self, get_args
 
 from fedsim.compat.tables import FIRST_METRICS
 from fedsim.metrics import measured
@@ -29,7 +29,14 @@ def add_to_shared(own: Mapping[str, Metric]) -> dict[str, Metric]:
 
 
 class _MetricsView(MutableMapping[str, Metric]):
-    """The shared metrics and those of all loaded plugins, with the methods of a dict."""
+    """The shared metrics and those of all loaded plugins, with the methods of a dict.
+
+    A metric that is removed or replaced and then put back returns to its owner, so restoring a copy does not
+    share a plugin's metric with all runs.
+    """
+
+    def __init__(self) -> None:
+        self._earlier: dict[str, list[tuple[Metric, list[tuple[dict[str, Metric], Metric]]]]] = {}
 
     def _get_plugin_metrics(self) -> dict[str, Metric]:
         # A file that asks `if name not in METRICS` must not find the metric of its earlier version.
@@ -46,15 +53,48 @@ class _MetricsView(MutableMapping[str, Metric]):
         return self[name] if name in self else default  # noqa: SIM401 - this is `get`
 
     def __setitem__(self, name: str, metric: Metric) -> None:
-        for metrics in registrations.get_open() or (SHARED,):
-            metrics[name] = metric
+        if registrations.get_open():
+            _add(name, metric)
+            return
+        if metric == self.get(name):
+            return
+        # A deep copy is equal, but a built-in metric is recognized by its identity.
+        earlier = [owners for visible, owners in self._earlier.get(name, ()) if visible == metric]
+        holders = self._list_holders(name)
+        self._remember(name)
+        if earlier:
+            for metrics in holders:
+                if not any(metrics is owner for owner, _ in earlier[-1]):
+                    del metrics[name]
+            for metrics, original in earlier[-1]:
+                metrics[name] = original
+        else:
+            for metrics in registrations.list_owners(name) or [SHARED]:
+                metrics[name] = metric
+
+    def _list_holders(self, name: str) -> list[dict[str, Metric]]:
+        return [metrics for metrics in (SHARED, *registrations.list_owners(name)) if name in metrics]
+
+    def _remember(self, name: str) -> None:
+        if name in self:
+            others = [entry for entry in self._earlier.get(name, ()) if entry[0] != self[name]]
+            owners = [(metrics, metrics[name]) for metrics in self._list_holders(name)]
+            self._earlier[name] = [*others, (self[name], owners)]
 
     def __delitem__(self, name: str) -> None:
         if name not in self and name not in registrations.merge_all():
             raise KeyError(name)
         if not registrations.get_open():
+            self._remember(name)
             SHARED.pop(name, None)
         registrations.remove(name)
+
+    def popitem(self) -> tuple[str, Metric]:
+        name = self.copy().popitem()[0]
+        return name, self.pop(name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (self.copy(),)
 
     def copy(self) -> dict[str, Metric]:
         return add_to_shared(self._get_plugin_metrics())
@@ -74,12 +114,24 @@ class _MetricsView(MutableMapping[str, Metric]):
     def __ror__(self, other: Mapping[str, Metric]) -> dict[str, Metric]:
         return {**other, **self}
 
+    def __ior__(self, other: Mapping[str, Metric]) -> Self:
+        self.update(other)
+        return self
+
+    def __ne__(self, other: object) -> bool:
+        return self.copy() != other
+
     def __repr__(self) -> str:
         return repr(self.copy())
 
 
-# Type-checked programs use it as a dict.
-METRICS = cast("dict[str, Metric]", _MetricsView())
+def _add(name: str, metric: Metric) -> None:
+    for metrics in registrations.get_open() or (SHARED,):
+        metrics[name] = metric
+
+
+# The view's methods come first, so the dict's own storage stays unused.
+METRICS: dict[str, Metric] = type("_Metrics", (_MetricsView, dict), {})()
 """The registered metrics by name, in the column order of rounds.csv. A task may define further metrics."""
 
 
@@ -118,7 +170,7 @@ def register(metric: Metric) -> Metric:
         f"{taken}; to replace it, first call fedsim.metrics.METRICS.pop({name!r})"
     )
     owner.pop(name, None)
-    METRICS[name] = metric
+    _add(name, metric)
     return metric
 
 

@@ -72,6 +72,11 @@ def merge_all() -> Registered:
     return merged
 
 
+def list_owners(name: str) -> list[Registered]:
+    """Return the registrations of the files that have a name."""
+    return [registered for registered in _by_file.values() if name in registered]
+
+
 def remove(name: str) -> None:
     """Remove a name from the files that are being imported, or else from all files."""
     for registered in _open.get() or list(_by_file.values()):

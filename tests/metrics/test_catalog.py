@@ -1,11 +1,13 @@
 """A plugin's metrics belong to the runs that use it."""
 
+import copy
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import count, permutations
 from pathlib import Path
 from threading import Barrier
+from unittest import mock
 
 import pytest
 
@@ -13,7 +15,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.metrics import METRICS, Metric, higher_is_better, register
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
-from fedsim.metrics.registration import load_builtin_metrics
+from fedsim.metrics.registration import BUILT_IN, SHARED, load_builtin_metrics
 from fedsim.plugins import registrations
 from fedsim.scenario import find_warnings, from_dict
 from fedsim.scenario.plugins import build_run_catalog
@@ -195,3 +197,37 @@ def test_stopping_and_reading_follow_the_runs_own_definition():
     assert read_catalog([{"status": "completed"}]).define("factor").better is None
     with pytest.raises(ScenarioError, match=r"stop\.metric"):
         train(load("fedavg", stop=stop))
+
+
+@pytest.mark.parametrize("save", [copy.copy, copy.deepcopy, dict, lambda metrics: {**metrics}])
+def test_the_metrics_are_saved_and_restored_like_a_dict(save):
+    strategy = write("rule", declare(1.0) + declare(2.0, "sampling_variance"))
+    own = load(strategy)
+    before = dict(METRICS.items())
+    saved = save(METRICS)
+    register(Metric("mine", "1", "a test's metric"))
+    assert type(saved) is dict
+    assert saved == before != METRICS
+    assert METRICS.pop("mine").name == "mine"
+    METRICS.clear()
+    assert not METRICS
+    METRICS.update(saved)
+    assert isinstance(METRICS, dict)
+    assert before == METRICS
+    assert [*METRICS] == [*before]
+    # The plugin's metrics are still its own, and the built-in ones still fedsim's.
+    assert build_run_catalog(own).find("factor") is before["factor"]
+    assert MetricCatalog().find("factor") is None
+    assert SHARED == BUILT_IN
+    assert all(map(MetricCatalog().is_built_in, BUILT_IN))
+
+
+def test_the_metrics_can_be_patched_like_a_dict():
+    load(write("rule", declare(1.0)))
+    before = METRICS.copy()
+    changed = {name: Metric(name, "1", "changed") for name in ("factor", "test_loss", "new")}
+    with mock.patch.dict(METRICS, changed):
+        assert {name: METRICS[name] for name in changed} == changed
+    assert before == METRICS
+    assert MetricCatalog().find("factor") is None
+    assert METRICS.popitem()[0] == "factor"
