@@ -308,6 +308,7 @@ class Behaviors:
         "0.11", "A text model whose config.json turns on `gradient_checkpointing` is differentiated with its own masks."
     )
     has_one_node_on_one_gpu: bool = since("0.8", "On one GPU, the default of `engine.nodes` is 1 instead of 4.")
+    leaves_r2_undefined: bool = corrected_in("0.11", "R² is undefined for a single test example, instead of 0.")
     restores_moved_weights: bool = corrected_in(
         "0.8",
         "Methods with a frozen model, such as FedNTD and MOON, get the right gradient if the forward pass gives "

@@ -134,6 +134,11 @@ def test_squared_deviations_far_from_zero_do_not_cancel() -> None:
     assert compute_metric(find_builtin_metric("r2"), output, y, (1, 30)) == pytest.approx(1 - 0.0625 / 0.25, rel=1e-12)
 
 
+def test_r2_of_one_example_is_undefined() -> None:
+    y = np.ones(1, np.float32)
+    assert np.isnan(compute_metric(find_builtin_metric("r2"), y + 1, y))
+
+
 def test_constant_targets_have_an_r2_of_one_or_zero() -> None:
     y = np.full(4, 3.0, np.float32)
     assert compute_metric(find_builtin_metric("r2"), y, y) == 1.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import nan
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 import numpy as np
@@ -19,7 +20,8 @@ class R2(TaskMetric):
     """The coefficient of determination for regression: R^2 = 1 - sum (y - output)^2 / sum (y - mean y)^2.
 
     If the target y is a vector, the result is the mean over its components. If all examples have the same target, R^2
-    is 1 for exact predictions and 0 otherwise.
+    is 1 for exact predictions and 0 otherwise. It is undefined (NaN) for a single example, so a client with one test
+    example has no score.
 
     For numerical stability, the statistics of the batches are merged with the method of Chan, Golub and LeVeque,
     "Updating formulae and a pairwise algorithm for computing sample variances", 1979.
@@ -53,7 +55,9 @@ class R2(TaskMetric):
 
     def value(self, totals: BatchStatistics) -> float:
         """Return the coefficient of determination R^2 over all batches, averaged over the target's components."""
-        _, _, spread, error = totals
+        count, _, spread, error = totals
+        if count < 2:
+            return nan
         varies = spread > 0
         scores = np.where(varies, 1 - error / np.where(varies, spread, 1), np.where(error > 0, 0.0, 1.0))
         return float(scores.mean())
