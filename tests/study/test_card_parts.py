@@ -15,6 +15,7 @@ from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.views.card import read_values, stack_for_paper
 from fedsim.analysis.views.table import Table
 from fedsim.cli import main
+from fedsim.metrics.sinks.console import format_duration
 from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.reproduce import load_paper_reproduction_card, plan_card, reproduce
@@ -203,6 +204,18 @@ def test_hours_include_parts_that_ran_elsewhere(shipped):
     assert [run(record="parts.jsonl")[0].hours for _ in range(2)] == [4, 4]
 
 
+def test_an_added_method_is_timed_by_itself(shipped, monkeypatch):
+    lines = Path("results/tiny.jsonl").read_text().splitlines()
+    slow = (json.dumps(json.loads(line) | {"seconds": 900}) + "\n" for line in lines)
+    Path("results/tiny.jsonl").write_text("".join(slow))
+    monkeypatch.setattr("fedsim.study.cards.reproduce.check_method_runs", lambda *_: 450.0)
+    messages = []
+    result = reproduce("tiny.yaml", add=["./mine.py:Mine"], only=["often"], parallel=1, on_progress=messages.append)
+    # Four runs of four rounds.
+    assert f"expected time: about {format_duration(4 * 4 * 450)} on 1 core" in " ".join(messages)
+    assert result.hours < 0.25
+
+
 def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipped, capsys):
     write_data("copy.npz", shuffle=1)
     command = "reproduce tiny.yaml --add ./mine.py:Mine --only often --set data.path=copy.npz --parallel 1 --details"
@@ -215,7 +228,7 @@ def test_added_copy_of_a_baseline_gets_its_row_and_nothing_else_is_trained(shipp
     printed = capsys.readouterr()
     assert "Mine & " in Path("runs/cards/tiny/card.tex").read_text()
     assert printed.err.index("planning") < printed.err.index("expected time")
-    assert printed.err.index("expected time") < printed.err.index("card's average") < printed.err.index(" left")
+    assert printed.err.index("expected time") < printed.err.index("two rounds") < printed.err.index(" left")
     assert printed.out.count("completed  validation accuracy") == printed.out.count("completed  test accuracy") == 2
 
 

@@ -152,8 +152,11 @@ def scale_server_rates(grid: CandidateValues, scenario: Scenario, label: str) ->
     return {**grid, _SERVER_RATE: tuple(float(f"{rate * own / first:.6g}") for rate in grid[_SERVER_RATE])}
 
 
-def check_method_runs(run: PlannedRun, signals: StopSignals) -> None:
-    """Try two rounds in a temporary folder, so that a broken method fails before the study starts."""
+def check_method_runs(run: PlannedRun, signals: StopSignals) -> float | None:
+    """Try two rounds in a temporary folder, so that a broken method fails before the study starts.
+
+    Return the seconds of a round with its share of an evaluation, or None if the method has diverged.
+    """
     from fedsim.core.run_files import ERROR_LOG
 
     short = replace(run.scenario, rounds=_CHECKED_ROUNDS, metrics=MetricsConfig(), checkpoint=None)
@@ -166,3 +169,7 @@ def check_method_runs(run: PlannedRun, signals: StopSignals) -> None:
             if (log := result.folder / ERROR_LOG).exists():
                 message = message.replace(f"in {log}", "below") + "\n" + log.read_text("utf-8").rstrip()
             raise ScenarioError(message)
+    timing = result.summary.get("timing")
+    if result.exit_code or not timing:
+        return None
+    return timing["round_s_median"] + timing["evaluate_s"] / min(run.scenario.evaluate.every, run.scenario.rounds)

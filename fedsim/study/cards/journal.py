@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -126,17 +126,32 @@ class CardJournal:
                 "they stay in the file, but are not used"
             )
 
-    def announce(self, runs: Sequence[PlannedRun], round_s: float, cores: int, *, overwrite: bool) -> None:
-        """Report the expected time, given the seconds that a round takes on one core."""
+    def announce(
+        self,
+        runs: Sequence[PlannedRun],
+        round_s: float,
+        measured_s: Mapping[str, float],
+        cores: int,
+        *,
+        overwrite: bool,
+    ) -> None:
+        """Report the expected time, given the seconds of a round on one core: the card's average, and by entry."""
         selected = [run for run in runs if run in self.part]
         missing = self._list_missing(selected, {} if overwrite else self._quotable | self._own)
         rounds = sum(run.scenario.rounds for run in missing)
         self.progress = Progress(self.report, rounds)
         cores = max(1, min(cores, len(missing)))
-        expected = f"about {format_duration(rounds * round_s / cores)} on {cores} {pluralize('core', cores)}"
+        seconds = sum(run.scenario.rounds * measured_s.get(run.entry, round_s) for run in missing)
+        expected = f"about {format_duration(seconds / cores)} on {cores} {pluralize('core', cores)}"
         self.report(f"expected time: {expected}, to train {len(missing)} of {count_noun(len(runs), 'run')}")
-        if missing:
+        if any(run.entry not in measured_s for run in missing):
             self.report("that is the card's average; a slower method or machine can take several times as long")
+        elif missing:
+            self.report("that follows from a trial of two rounds on this machine; later rounds may be slower")
+
+    def sum_seconds(self) -> float:
+        """Return the training time of the runs in the results, without those that came with the card."""
+        return sum(record.seconds for key, record in self.used.items() if record != self._shipped.get(key))
 
     def recall(self, run: PlannedRun, job: ExecutableRun) -> RunResult | None:
         """Return a recorded result, one that says "not run", or None if the run must be trained."""

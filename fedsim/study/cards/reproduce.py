@@ -294,9 +294,11 @@ def reproduce(
     if not overwrite:
         journal.explain_unused_records(runs)
     cores = min(parallel or 10**6, count_usable_cores())
-    journal.announce(runs, _estimate_round_s(path, plain, quick), cores, overwrite=overwrite)
-    for run in {run.entry: run for run in added_runs}.values():
-        check_method_runs(run, signals)
+    measured_s = {}
+    for entry, run in {run.entry: run for run in added_runs}.items():
+        if (seconds := check_method_runs(run, signals)) is not None:
+            measured_s[entry] = seconds
+    journal.announce(runs, _estimate_round_s(path, plain, quick), measured_s, cores, overwrite=overwrite)
     earlier_hours = _read_previous_running_hours(folder)
     began = monotonic()
     with open_study_folder(folder, path.stem):
@@ -321,7 +323,7 @@ def reproduce(
         if any(outcome.was_reused for outcome in outcomes):
             hours += earlier_hours
         # Only the records know of parts that were interrupted, or that ran in another folder.
-        hours = max(hours, sum(run.seconds for run in journal.used.values()) / 3600 / cores)
+        hours = max(hours, journal.sum_seconds() / 3600 / cores)
         changed = [*map(_format_scenario_override, overrides)]
         changed += [] if seeds is None else [f"seeds {', '.join(map(str, study.seeds))}"]
         if baseline is not None:
