@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from fedsim.core.addresses import hide_passwords
+
 
 class FedsimError(Exception):
     """Base class of fedsim's errors. The command line prints the message and exits with `exit_code`.
@@ -21,6 +23,9 @@ class FedsimError(Exception):
     exit_code = 1
     details = ""
     """The full traceback if user code raised the error. It is saved in the run folder."""
+
+    def __str__(self) -> str:
+        return hide_passwords(super().__str__())
 
 
 @dataclass(frozen=True)
@@ -54,7 +59,7 @@ class Problem:
     def __str__(self) -> str:
         location = f"{self.file}:{self.line}:{self.column}" if self.column else self.file
         text = f"{location}: {self.key}: {self.message}" if self.key else f"{location}: {self.message}"
-        return " ".join(text.splitlines())  # one line, even if the message quotes multiline input
+        return hide_passwords(" ".join(text.splitlines()))  # one line, even if the message quotes multiline input
 
 
 class ScenarioError(FedsimError):

@@ -1,7 +1,7 @@
 """Parse and display the address of the results database (the store), which is a file path or a URL.
 
-Stored files have `***` in place of a URL's password. Such a URL connects with the password that this process was given
-for it, or else with that of PGPASSWORD or ~/.pgpass.
+Stored files have `***` in place of a URL's password. If `fedsim.core.addresses` cannot restore it, the URL connects
+with that of PGPASSWORD or ~/.pgpass.
 """
 
 from __future__ import annotations
@@ -12,12 +12,11 @@ from pathlib import Path
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
+from fedsim.core.addresses import hide_address_password, remember_password
+from fedsim.core.addresses import restore_password as restore_password
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.passwords import hide_address_password
 from fedsim.system.files import check_path_is_valid
-
-_given_addresses: dict[str, str] = {}
 
 
 def parse_store_address(store: str | Path, start: str = "") -> URL:
@@ -45,8 +44,7 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
         raise ScenarioError(f"metrics.store: {hide_address_password(store)!r} is not a URL; {allowed}") from error
     kind = url.get_backend_name()
     if kind in ("postgresql", "postgres"):
-        if (hidden := hide_address_password(store)) != store:
-            _given_addresses[hidden] = store
+        remember_password(store)
         password = None if url.password == "***" else url.password
         query = {name: value for name, value in url.query.items() if value != "***"}
         return URL.create("postgresql+psycopg", url.username, password, url.host, url.port, url.database, query)
@@ -55,11 +53,6 @@ def parse_store_address(store: str | Path, start: str = "") -> URL:
     if url.database in (None, "", ":memory:"):
         raise ScenarioError(f"metrics.store: an in-memory database would be lost when the run ends; {allowed}")
     return url.set(database=_resolve_database_path(str(url.database), start))
-
-
-def restore_password(address: str) -> str:
-    """Return a stored address with its password, if this process knows it."""
-    return _given_addresses.get(address, address)
 
 
 def _resolve_database_path(path: str | Path, start: str) -> str:

@@ -1,38 +1,14 @@
-"""Mask the passwords in URLs, such as that of `metrics.store`, before other people can read them."""
+"""Mask the passwords of URLs in events and errors, before other people can read them."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from fedsim.core.addresses import hide_address_password as hide_address_password
+from fedsim.core.addresses import hide_passwords as hide_passwords
 from fedsim.metrics.events import Event, Notice, RunEnded, RunStarted
-
-# A match stops at the next URL, which also keeps the search linear in the length of the text.
-_AFTER_USER = re.compile(r"(://[^\s:/]*:)(?:(?!://)[^\s@])*+@(?:[^\s/?@]*@)*+")
-# The quote that closes a string of YAML or JSON is no part of the password.
-_IN_QUERY = re.compile(r"""([?&]\w*password=)[^\s&]*?(?=&|(?:["'][,}\]]{0,9})?(?:\s|$))""")
-
-
-def hide_passwords(text: str) -> str:
-    """Replace the passwords of all URLs in a text.
-
-    >>> hide_passwords("postgresql://me:secret@db/lab"), hide_passwords("postgresql://db/lab?password=secret&a=1")
-    ('postgresql://me:***@db/lab', 'postgresql://db/lab?password=***&a=1')
-    >>> hide_passwords('{"uri": "https://me:a@b@host", "store": "postgresql://db/lab?password=secret"}')
-    '{"uri": "https://me:***@host", "store": "postgresql://db/lab?password=***"}'
-    """
-    return _IN_QUERY.sub(r"\1***", _AFTER_USER.sub(r"\1***@", text))
-
-
-def hide_address_password(address: str) -> str:
-    """Replace the password of a single URL, which may contain spaces.
-
-    >>> hide_address_password("postgresql://me:two words@db/lab"), hide_address_password("my runs/lab.db")
-    ('postgresql://me:***@db/lab', 'my runs/lab.db')
-    """
-    return hide_passwords(address.replace(" ", "\0")).replace("\0", " ") if "://" in address else address
 
 
 def describe_error(error: BaseException) -> str:

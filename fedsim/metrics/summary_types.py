@@ -38,6 +38,7 @@ class Summary(TypedDict, total=False):
     unchanged: str
     attendance: Mapping[str, int]
     limits: Mapping[str, str]
+    data_warnings: list[str]
 
     # What it measured
     final: Mapping[str, float]

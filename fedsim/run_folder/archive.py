@@ -24,6 +24,7 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError
+from fedsim.core.addresses import hide_address_password, remember_password
 from fedsim.core.config.input_files import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import (
@@ -37,6 +38,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.scenario import dump, find_parent_container, load
+from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.system.files import (
     atomic_write,
     create_folder_atomically,
@@ -105,9 +107,12 @@ def restore_run_files(run: RemoteCheckpointFolder, files: dict[str, bytes], fold
     # Relative output paths, such as `metrics.store`, now start in the current working folder.
     metadata |= {"began": [os.getcwd(), str(folder)], "folder": str(folder)}
     overrides: list[tuple[str, Any]] = []
-    if metadata["scenario"]["checkpoint"]["path"].rstrip("/") != run.parent.url:  # The checkpoints were copied.
-        metadata["scenario"]["checkpoint"]["path"] = run.parent.url
-        overrides.append(("checkpoint.path", run.parent.url))
+    for ending in ("", "/"):
+        remember_password(run.parent.url + ending)
+    url = hide_address_password(run.parent.url)
+    if metadata["scenario"]["checkpoint"]["path"].rstrip("/") != url:  # The checkpoints were copied.
+        metadata["scenario"]["checkpoint"]["path"] = url
+        overrides.append(("checkpoint.path", url))
     with create_folder_atomically(folder) as staging:
         for name, content in (files | {METADATA_FILE: json.dumps(metadata, indent=1).encode()}).items():
             (staging / name).write_bytes(content)
@@ -120,7 +125,8 @@ def restore_run_files(run: RemoteCheckpointFolder, files: dict[str, bytes], fold
     try:
         if overrides:
             with loading_saved_scenario():
-                atomic_write(folder / SCENARIO_FILE, dump(load(folder / SCENARIO_FILE, overrides)).encode())
+                scenario = load(folder / SCENARIO_FILE, overrides)
+            atomic_write(folder / SCENARIO_FILE, dump(hide_scenario_passwords(scenario)).encode())
     except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.
         shutil.rmtree(folder, ignore_errors=True)
         raise

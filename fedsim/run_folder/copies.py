@@ -26,7 +26,7 @@ from fedsim.run_folder.formats.summary import is_summary_modified, read_summary,
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.scenario import Scenario, dump, to_mapping
-from fedsim.scenario.serialization import hide_store_password
+from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.system.files import atomic_write, create_folder_atomically, hash_file, reporting_disk_errors
 
 
@@ -61,7 +61,7 @@ def relabel_copy(folder: Path, old_run: str, run: str, store: str) -> None:
 
 def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario, store: str) -> Summary:
     """Copy a run under the id `run` and an equivalent `scenario`, and return the copy's summary."""
-    scenario = hide_store_password(scenario)
+    scenario = hide_scenario_passwords(scenario)
     summary = read_summary(original)
     home = os.path.abspath(folder)
     with create_folder_atomically(folder) as copy:

@@ -7,9 +7,11 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.addresses import restore_password
 from fedsim.core.behaviors import KERNELS_OF_0_3, RELEASES, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError
@@ -22,7 +24,8 @@ from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
-from fedsim.scenario.serialization import hide_store_password
+from fedsim.scenario.passwords import list_masked_addresses, read_passwords
+from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write
 
 KERNEL_RULES = 2
@@ -64,17 +67,22 @@ def write_run_metadata(
     """
     first_format = RUN_FORMAT.version
     kernel_rules = KERNEL_RULES
+    origin = scenario.origin
+    source = None if origin is None else os.path.abspath(Path(origin.folder, Path(origin.file).name))
     with suppress(*METADATA_ERRORS):
         began = RunMetadata.read(folder)
         first_format = began.first_format
         kernel_rules = began.kernel_rules
+        source = began.scenario_file
+    settings = to_mapping(hide_scenario_passwords(scenario))
     metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
         "began": output_paths.OriginalRunPaths.read(folder, home),
         "folder": os.path.abspath(home or folder),
-        "scenario": to_mapping(hide_store_password(scenario)),
+        "scenario": settings,
+        **({"scenario_file": source} if source and list_masked_addresses(settings) else {}),
         "scenario_hash": hash,
         "cpu_kernel": kernel,
         "native_library": library,
@@ -101,6 +109,7 @@ class RunMetadata:
     kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
     kernel_rules : the version of the rules for choosing kernels when the run began.
     library : the version of the native library, if the run trains with it.
+    scenario_file : the file from which the run began, if it is known and `scenario` lacks a password.
     """
 
     run: str
@@ -113,6 +122,7 @@ class RunMetadata:
     kernel: str | None = None
     kernel_rules: int = KERNEL_RULES
     library: str | None = None
+    scenario_file: str | None = None
 
     @classmethod
     def read(cls, folder: Path) -> RunMetadata:
@@ -135,7 +145,7 @@ class RunMetadata:
         run_folder = metadata.get("folder") or (metadata.get("began") or [None])[-1]
         return cls(
             str(metadata["run"]),
-            metadata["scenario"],
+            map_addresses(metadata["scenario"], partial(restore_password, reads_environment=False)),
             None if inputs is None else tuple(_parse_input_file_entry(record) for record in inputs),
             metadata.get("scenario_hash"),
             int(metadata["first_format"]),
@@ -144,7 +154,23 @@ class RunMetadata:
             metadata.get("cpu_kernel"),
             int(metadata.get("kernel_rules", 1)),
             metadata.get("native_library"),
+            metadata.get("scenario_file"),
         )
+
+    def find_passwords(self, folder: Path) -> None:
+        """Let this process know the run's passwords, if its scenario file still has the same addresses."""
+        read_passwords(list_masked_addresses(self.scenario), self._list_scenario_files(folder))
+
+    def _list_scenario_files(self, folder: Path) -> Iterator[Path]:
+        before = Path(self.scenario["folder"])
+        if isinstance(self.scenario_file, str) and os.path.isfile(self.scenario_file):
+            yield Path(self.scenario_file)
+            return
+        # Release 0.10 and a study's workers record only the file's folder, which may have moved with the run.
+        moved = before if self.folder is None else folder.absolute() / os.path.relpath(before, self.folder)
+        for place in (before, Path(os.path.normpath(moved))):
+            files = [path for path in place.glob("*") if path.suffix in (".yaml", ".yml", ".json") and path.is_file()]
+            yield from sorted(files, key=os.path.getmtime, reverse=True)
 
     @property
     def behaviors(self) -> Behaviors:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -27,8 +28,12 @@ from fedsim.run_folder.metadata import (
     RunMetadata,
 )
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
-from fedsim.scenario.hashing import list_current_and_legacy_hashes
+from fedsim.scenario.hashing import NOT_HASHED, list_current_and_legacy_hashes
+from fedsim.scenario.passwords import list_masked_addresses
 from fedsim.scenario.raw_scenario import Overrides
+from fedsim.scenario.serialization import map_addresses
+
+log = logging.getLogger("fedsim")
 
 PLACEMENT_KEYS = ("engine.address", "engine.capacity_timeout_s", "engine.device", "engine.hosts")
 """The scenario keys that say where a run trains. They may be edited before resuming, as machines may be gone."""
@@ -104,6 +109,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
         raise ScenarioError(
             f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
         ) from error
+    metadata.find_passwords(folder)
     try:
         now, inputs = _load_scenario_and_hash_inputs(path, metadata)
     except ScenarioError:
@@ -130,6 +136,14 @@ def read_previous_run(folder: Path) -> PreviousRun:
     current, *earlier = list_current_and_legacy_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
     stored = metadata.scenario_hash or earlier[-1]
+    # A plugin's address is hashed with its password, which may be missing, or may have been renewed.
+    hashed = {key: value for key, value in to_mapping(now).items() if key not in NOT_HASHED}
+    if list_masked_addresses(map_addresses(hashed, hide_address_password)):
+        current = stored
+    # The database has its own message, once it is known that PGPASSWORD does not help.
+    for address in {*list_masked_addresses(now)} - {now.metrics.store}:
+        remedy = "if it is needed, put the whole address into the scenario's file or into any environment variable"
+        log.warning("%s: holds no password or token for %s; %s", folder, address, remedy)
     return PreviousRun(
         metadata.run,
         replace(now, client=replace(now.client, rules=metadata.rules)),
@@ -216,12 +230,9 @@ def describe_scenario_differences(before: Mapping[str, Any], after: Mapping[str,
     ['a.b: was 1, now 2']
     """
     for key in sorted({*before, *after}):
-        left = before.get(key)
-        right = after.get(key)
+        left = map_addresses(before.get(key), hide_address_password)
+        right = map_addresses(after.get(key), hide_address_password)
         full_key = f"{path}.{key}" if path else key
-        if full_key == "metrics.store":
-            left = left and hide_address_password(left)
-            right = right and hide_address_password(right)
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield from describe_scenario_differences(left, right, full_key)
         # Comparing `repr` makes NaN equal to NaN.

@@ -35,7 +35,7 @@ from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import write_summary
 from fedsim.scenario import Scenario, dump, to_mapping
 from fedsim.scenario.plugins import collect_plugin_sources
-from fedsim.scenario.serialization import hide_store_password
+from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.system.files import TEMPORARY_SUFFIX, atomic_write
 from fedsim.system.owned_files import write_outputs
 
@@ -170,7 +170,7 @@ def _replace_sections(files: Mapping[str, bytes], scenario: Scenario, **changes:
     The other sections stay as they are, because an earlier release may have written them.
     """
     metadata = json.loads(files[METADATA_FILE]) | changes
-    sections = to_mapping(hide_store_password(scenario))
+    sections = to_mapping(hide_scenario_passwords(scenario))
     metadata["scenario"] |= {key: value for key, value in sections.items() if key in DRIVER_SECTIONS}
     text = replace_yaml_sections(files[SCENARIO_FILE].decode(errors="replace"), scenario)
     return {SCENARIO_FILE: text.encode(), METADATA_FILE: json.dumps(metadata, indent=1).encode()}
@@ -179,6 +179,6 @@ def _replace_sections(files: Mapping[str, bytes], scenario: Scenario, **changes:
 def replace_yaml_sections(text: str, scenario: Scenario) -> str:
     """Return a scenario's text with the `DRIVER_SECTIONS` of `scenario`."""
     section = re.compile(rf"^({'|'.join(DRIVER_SECTIONS)}):.*\n(?: .*\n|\n)*", re.MULTILINE)
-    new = {match[1]: match[0] for match in section.finditer(dump(hide_store_password(scenario)))}
+    new = {match[1]: match[0] for match in section.finditer(dump(hide_scenario_passwords(scenario)))}
     text = section.sub(lambda match: new.pop(match[1], ""), text)
     return text + "".join(new.values())

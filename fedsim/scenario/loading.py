@@ -33,6 +33,7 @@ from fedsim.scenario.error_messages import escape_control_characters, format_val
 from fedsim.scenario.group_names import find_null_groups, suggest_group_names
 from fedsim.scenario.history import KeyPath
 from fedsim.scenario.key_hints import suggest_scenario_key
+from fedsim.scenario.passwords import exchange_passwords
 from fedsim.scenario.path_variables import (
     expand_paths,
     get_folder_for_relative_paths,
@@ -343,6 +344,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         get_folder_for_relative_paths(raw.tree, raw.folder),
     )
     full_tree, unset_variables = expand_paths(expand_weights_path(raw.tree, report.folder), raw.folder)
+    full_tree = exchange_passwords(full_tree)
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
     if {"compare", "across", "sweep"} & full_tree.entries.keys():
         full_tree = expand_scenario_shorthands(full_tree, Scenario, report.folder)

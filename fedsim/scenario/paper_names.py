@@ -16,6 +16,7 @@ from typing import Any, TypedDict
 
 from fedsim import strategies
 from fedsim.core import personalization
+from fedsim.core.addresses import hide_passwords
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
@@ -47,7 +48,7 @@ def format_setting(value: Any) -> str:
             return repr(float(text)).removesuffix(".0")
         except ValueError:
             return text
-    return text
+    return hide_passwords(text) if "://" in text else text
 
 
 def flatten_settings(value: Any, key: str) -> dict[str, str]:

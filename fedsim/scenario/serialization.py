@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from copy import copy
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 import yaml
 
-from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.passwords import hide_address_password
+from fedsim.core.addresses import hide_address_password, is_address
+from fedsim.core.config.serialization import PLAIN_TYPES, serialize_config_value
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.yaml_reader import parse_scalar
 
@@ -93,12 +95,43 @@ def dump(scenario: Scenario) -> str:
     return yaml.dump(mapping, Dumper=_ScenarioYamlDumper, sort_keys=False, allow_unicode=True, width=110)
 
 
-def hide_store_password(scenario: Scenario) -> Scenario:
-    """Return a scenario as a run's files hold it, with `***` for the password of its database."""
-    store = scenario.metrics.store
-    if store is None or (hidden := hide_address_password(store)) == store:
-        return scenario
-    return replace(scenario, metrics=replace(scenario.metrics, store=hidden))
+def hide_scenario_passwords(scenario: Scenario) -> Scenario:
+    """Return a scenario as a run's files hold it, with `***` for the password or token of each address."""
+    hidden: Scenario = map_addresses(scenario, hide_address_password)
+    return hidden
+
+
+def map_addresses(value: Any, change: Callable[[str], str]) -> Any:
+    """Apply a function to each URL in nested configs, mappings and lists. What has no URL to change is not copied."""
+    if isinstance(value, str):
+        changed = change(value) if is_address(value) else value
+        return value if changed == value else changed
+    if type(value) in PLAIN_TYPES:
+        return value
+    is_config = is_dataclass(value) and not isinstance(value, type)
+    items: Mapping[Any, Any]
+    if is_config:
+        names = [field.name for field in fields(value) if not field.metadata.get("internal")]
+        items = {
+            name: getattr(value, name, None) for name in names if not isinstance(value, Scenario) or name != "origin"
+        }
+    elif isinstance(value, Mapping):
+        items = value
+    elif isinstance(value, list | tuple):
+        items = dict(enumerate(value))
+    else:
+        return value
+    changes = {key: new for key, old in items.items() if (new := map_addresses(old, change)) is not old}
+    if not changes:
+        return value
+    if is_config:
+        # `replace` would run a plugin's `__post_init__` on the masked address.
+        config = copy(value)
+        for name, new in changes.items():
+            object.__setattr__(config, name, new)
+        return config
+    merged = {**items, **changes}
+    return merged if isinstance(value, Mapping) else type(value)(merged.values())
 
 
 def slugify(name: str) -> str:

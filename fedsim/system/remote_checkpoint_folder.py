@@ -19,6 +19,7 @@ from typing import Any
 from uuid import uuid4
 
 from fedsim.core import DiskError, ScenarioError
+from fedsim.core.addresses import hide_address_password
 
 Digests = dict[str, tuple[str, int]]
 """The SHA-256 digest and the size of each file, by name."""
@@ -45,7 +46,7 @@ class RemoteCheckpointFolder:
     url: str
 
     def __str__(self) -> str:
-        return self.url
+        return hide_address_password(self.url)
 
     def __truediv__(self, name: str) -> RemoteCheckpointFolder:
         return RemoteCheckpointFolder(f"{self.url.rstrip('/')}/{name}")

@@ -12,7 +12,6 @@ from sqlalchemy import make_url
 
 import fedsim
 from fedsim.cli import main
-from fedsim.metrics import database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink
@@ -155,7 +154,7 @@ def test_no_file_holds_the_password_and_a_run_still_resumes(roles, monkeypatch, 
         fedsim.resume("runs/a", rounds=6, metrics=metrics)
         assert count_rounds() == 6
         # As in a new process.
-        monkeypatch.setattr(database_address, "_given_addresses", {})
+        monkeypatch.setattr("fedsim.core.addresses._given", {})
         fedsim.resume("runs/a", rounds=7)
         assert count_rounds() == 6
         monkeypatch.setenv("PGPASSWORD", PASSWORD)

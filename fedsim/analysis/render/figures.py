@@ -36,20 +36,16 @@ def render_vector_figure(
 
 
 def write_figure(path: Path, content: bytes, panels: Sequence[Chart], *, is_named_by_user: bool = False) -> bool:
-    """Write a figure and its caption. Return False if a user's file has the figure's name."""
+    """Write `NAME.pdf` and `NAME.caption.txt`. Return False if a user's file has the figure's name."""
     if is_named_by_user:
         record_earlier_files(path.parent)
         atomic_write(path, content)
     elif not write_outputs(path.parent, {path.name: content}):
         return False
-    write_caption(path, panels)
+    # An HTML page holds its own caption.
+    if path.suffix.lower() != ".html":
+        write_outputs(path.parent, {f"{path.stem}.caption.txt": escape_control_characters(format_caption(panels))})
     return True
-
-
-def write_caption(figure: Path, panels: Sequence[Chart]) -> None:
-    """Write the caption of `NAME.pdf` to `NAME.caption.txt`. An HTML page holds its own."""
-    if figure.suffix.lower() != ".html":
-        write_outputs(figure.parent, {f"{figure.stem}.caption.txt": escape_control_characters(format_caption(panels))})
 
 
 def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: float) -> bytes:

@@ -11,6 +11,7 @@ from typing import Any
 from fedsim.analysis.results.digits import choose_digits, format_number
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
 from fedsim.analysis.views.cells import CellText, TableContent, format_difference_with_interval
+from fedsim.core.addresses import hide_passwords
 
 MEAN_HEADING = "mean ± 95 % CI"
 
@@ -36,7 +37,7 @@ def format_hyperparameter_value(value: Any) -> str:
     """Format a hyperparameter value for a table or label. Each scalar in it is cut to 40 characters."""
     if isinstance(value, Mapping):
         return " ".join(format_hyperparameter_value(inner) for inner in value.values())
-    text = f"{value:g}" if isinstance(value, float) else str(value)
+    text = f"{value:g}" if isinstance(value, float) else hide_passwords(str(value))
     return text if len(text) <= 40 else f"{text[:37]}..."
 
 

@@ -31,13 +31,14 @@ def resume(
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.metrics.sinks.console import ConsoleSink
     from fedsim.run_folder.formats.summary import read_summary
+    from fedsim.run_folder.state import has_undelivered_events
 
     path = resolve_run_folder(folder, out)
     # This process serves one run, so it needs no worker for that run's branch of MKL.
     adopt_stored_branch(path)
     earlier_summary = read_summary(path)
     result = continue_run(path, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
-    if not quiet and result.summary == earlier_summary:
+    if not quiet and result.summary == earlier_summary and not has_undelivered_events(path):
         typer.echo(f"{path}: {result.status} after {result.summary['rounds']} rounds; nothing is left to do")
     if result.status == "diverged":
         raise NonFiniteError(result.summary["reason"])

@@ -10,6 +10,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from fedsim.core.addresses import hide_passwords
+
 ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
 """Marks a key that was added to a config class after its release: `field(default=..., metadata=ADDED_LATER)`.
 
@@ -105,7 +107,7 @@ def format_option_value_for_label(value: Any) -> str:
     if isinstance(value, tuple) and len(value) > 4:
         return f"[{len(value)} values]"
     name = getattr(value, "kind", getattr(value, "name", None))
-    return name if isinstance(name, str) else str(serialize_config_value(value))
+    return name if isinstance(name, str) else hide_passwords(str(serialize_config_value(value)))
 
 
 def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:

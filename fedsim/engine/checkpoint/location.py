@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from fedsim.core.addresses import drop_mask, restore_password
 from fedsim.core.run_files import CHECKPOINT_FOLDER
 from fedsim.engine.checkpoint.storage import check_checkpoint_folder
 from fedsim.metrics.output_paths import resolve_output_path
@@ -17,7 +18,7 @@ def locate_checkpoints(scenario: Scenario, folder: Path, run: str) -> Path | Rem
     if not path:
         return folder / CHECKPOINT_FOLDER
     if is_url(path):
-        return RemoteCheckpointFolder(path).check_protocol() / run
+        return RemoteCheckpointFolder(drop_mask(restore_password(path))).check_protocol() / run
     return check_checkpoint_folder(resolve_output_path(path.removeprefix("file://"), folder) / run)
 
 

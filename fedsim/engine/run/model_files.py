@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Mapping
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -15,10 +18,14 @@ from fedsim.core.run_files import ADAPTER_FOLDER, MERGED_MODEL_FOLDER
 from fedsim.engine.experiment import Experiment
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.system.files import create_folder_atomically
+from fedsim.run_folder.user_files import remove_run_files
+from fedsim.run_folder.writer import RunFolder
+from fedsim.system.files import create_folder_atomically, reporting_disk_errors
+
+log = logging.getLogger("fedsim")
 
 
-def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[Any]], folder: Path) -> None:
+def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[Any]], folder: RunFolder) -> None:
     """Export a fine-tuned LoRA or Hugging Face model to the run's folder.
 
     If a LoRA run left the base weights unchanged, only the adapter is written, to `adapter/` in the format of the
@@ -51,15 +58,34 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
 
     data = DataDescription(list_class_names(experiment.data), find_input_fields(experiment.data))
     for name in (ADAPTER_FOLDER, MERGED_MODEL_FOLDER):  # A resumed run replaces its earlier result.
-        shutil.rmtree(folder / name, ignore_errors=True)
-    if (
+        remove_run_files(folder.path, name, folder.user_files)
+    is_adapter = (
         lora is not None
         and not lora.updates_base_weights
         and not have_buffers_changed
         and can_export_as_adapter(config, trainer.module)
-    ):
-        with create_folder_atomically(folder / ADAPTER_FOLDER) as staging:
+    )
+    target = folder.get_path(ADAPTER_FOLDER if is_adapter else MERGED_MODEL_FOLDER)
+    with _create_export_folder(target) as staging:
+        if is_adapter:
             write_adapter(config, trainer.module, arrays, data, staging)
+        else:
+            write_merged_model(config, trainer.create_module(), arrays, data, staging)
+
+
+@contextmanager
+def _create_export_folder(target: Path) -> Iterator[Path]:
+    """Yield a folder whose files go to `target`, beside any that the user has put there."""
+    if not target.exists():
+        with create_folder_atomically(target) as staging:
+            yield staging
         return
-    with create_folder_atomically(folder / MERGED_MODEL_FOLDER) as staging:
-        write_merged_model(config, trainer.create_module(), arrays, data, staging)
+    suffix = f".{os.getpid()}.tmp"
+    with reporting_disk_errors(target), TemporaryDirectory(suffix, ".", target.parent) as name:
+        yield Path(name)
+        files = [*Path(name).iterdir()]
+        if target.is_file() or any(os.path.lexists(target / file.name) for file in files):
+            log.warning("%s: kept your files, whose names the model needs; it is saved only in params.npz", target)
+            return
+        for file in files:
+            file.rename(target / file.name)

@@ -37,7 +37,7 @@ from fedsim.run_folder.plugin_files import copy_plugin_sources
 from fedsim.run_folder.state import has_undelivered_events
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump
-from fedsim.scenario.serialization import hide_store_password
+from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.store.missing_rounds import find_missing_rounds, format_database_gap_warning, resend_rounds_to_database
 from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
 
@@ -56,7 +56,7 @@ class RunOutputs:
         catalog: MetricCatalog,
         mkl_branches: MklBranches,
     ) -> None:
-        self._scenario = hide_store_password(scenario)
+        self._scenario = hide_scenario_passwords(scenario)
         self._folder = folder
         self._run = run
         self._hash = hash

@@ -50,12 +50,14 @@ from fedsim.run_folder.plugin_files import save_plugin_traceback
 from fedsim.run_folder.previous_run import PreviousRun, read_previous_run, reject_changed_overrides_on_resume
 from fedsim.run_folder.reader import read_settings
 from fedsim.run_folder.state import FINISHED_STATUSES, UNFINISHED, has_lock_file, read_ending, read_run_id
+from fedsim.run_folder.user_files import require_free_names
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
 from fedsim.scenario.checks.warnings import explain_equal_client_weights
 from fedsim.scenario.keywords import to_dotted_overrides
 from fedsim.scenario.plugins import find_plugins
 from fedsim.scenario.raw_scenario import Overrides
+from fedsim.store.catching_up import catch_up, warn_if_behind
 from fedsim.store.missing_rounds import resend_rounds_to_database
 from fedsim.store.service_sink import check_service_token
 from fedsim.system.files import check_path_is_valid, remove_temporary_files
@@ -495,7 +497,9 @@ def resume(
         on_phase=on_phase,
         repeated_overrides=repeated_overrides,
     ) as session:
-        return session if isinstance(session, Run) else Run.from_session(session, session.run())
+        run = session if isinstance(session, Run) else Run.from_session(session, session.run())
+    warn_if_behind(run.folder, run.store)
+    return run
 
 
 @contextmanager
@@ -528,10 +532,12 @@ def open_existing_run(
                 folder.path, scenario.metrics.store
             )
             if summary.get("store") and options.get("destination") is None:
+                catch_up(folder.path, store)
                 resend_rounds_to_database(store, *_rebuild_run_events(previous, folder.path, store, summary))
             remove_results_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(previous.run_id, folder.path.absolute(), restore_password(store), summary)
             return
+        require_free_names(folder.path, folder.user_files)
         require_cuda_if_requested(scenario.engine)
         require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
         with loading_saved_scenario(first_format=previous.first_format):

@@ -174,6 +174,8 @@ class RunSession:
         self.startup_s = 0.0
         self.peak_memory_bytes = 0
         self.empty_run_warning: str | None = None
+        # A study loads the data before the session, and repeats these warnings when it reuses the run.
+        self.data_warnings: list[str] = []
         self.num_rollbacks = self.num_notices = 0
         self.engine_description: dict[str, Any] = {}
         self.checkpoint_location = locate_checkpoints(self.scenario, folder.path.absolute(), run)
@@ -569,7 +571,7 @@ class RunSession:
     def _write_models(self) -> None:
         if self.results is not None:
             self.folder.write_params(self.results[0])
-            write_model_files(self.experiment, self.results[0], self.folder.path)
+            write_model_files(self.experiment, self.results[0], self.folder)
         if not self.loop or not self.loop.is_training_state_loaded:
             return
         for feature in self.loop.features:

@@ -59,6 +59,7 @@ class SessionState(Protocol):
     hosts_mkl_branch: str | None
     engine_description: dict[str, Any]
     empty_run_warning: str | None
+    data_warnings: list[str]
     startup_s: float
     peak_memory_bytes: int
 
@@ -86,6 +87,8 @@ def _describe_ending(session: SessionState, status: str, error: str | None) -> S
             summary["heuristics"] = [f"strategy.{option}" for option in heuristics]
     if session.empty_run_warning is not None:
         summary["empty"] = session.empty_run_warning
+    if session.data_warnings:
+        summary["data_warnings"] = session.data_warnings
     summary["objective_tv"] = summarize_bias(session.experiment) if loop else {}
     if loop:
         summary |= loop.summarize_features()

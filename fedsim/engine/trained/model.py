@@ -49,6 +49,7 @@ class TrainedModel:
             metadata = RunMetadata.read(folder)
         except METADATA_ERRORS as error:
             raise ScenarioError(f"{folder}: has no readable scenario; load its params.npz yourself") from error
+        metadata.find_passwords(folder)
         record = read_preprocessing(folder)
         with loading_saved_scenario(first_format=metadata.first_format):
             if "model" in record:

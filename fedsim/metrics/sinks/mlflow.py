@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
 
+from fedsim.core.addresses import drop_mask, restore_password
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.output_paths import resolve_output_path
@@ -63,7 +64,7 @@ class Mlflow:
             raise ScenarioError(
                 "metrics.sinks: the sink mlflow needs the package mlflow-skinny (or mlflow): pip install mlflow-skinny"
             )
-        tracking = self.tracking
+        tracking = self.tracking and drop_mask(restore_password(self.tracking))
         if tracking is not None and tracking.startswith(_SQLITE):
             tracking = f"{_SQLITE}{resolve_output_path(tracking.removeprefix(_SQLITE), run_folder)}"
         sink = MlflowSink(self.experiment, tracking)
@@ -98,6 +99,9 @@ class MlflowSink(Sink):
         import mlflow
 
         uri = self._tracking or mlflow.get_tracking_uri()
+        if hide_passwords(uri) != uri:
+            # MLflow would print the address with its password when the run ends.
+            os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")
         if uri.startswith(("http://", "https://")):
             check_tracker_reachable(uri, "start the MLflow server or correct `tracking`")
         try:
@@ -275,4 +279,4 @@ def _format_param_value(value: Any) -> str:
 
 
 def _get_first_error_line(error: Exception) -> str:
-    return next(iter(str(error).strip().splitlines()), type(error).__name__)
+    return hide_passwords(next(iter(str(error).strip().splitlines()), type(error).__name__))

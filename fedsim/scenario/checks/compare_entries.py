@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
+from fedsim.core.addresses import hide_passwords
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario.config_types import (
     ConfigKeySpec,
@@ -323,7 +324,8 @@ def _reject_misleading_strategy_name(
 
 def _format_compare_entry_label(name: str, options: Mapping[str, Node]) -> str:
     """Return the label of a compared strategy with its options, as `name:key=value:...` on the command line."""
-    return ":".join([name, *(f"{key}={value}" for key, value in _iterate_dotted_key_values(options))])[:MAX_NAME_LENGTH]
+    parts = (hide_passwords(f"{key}={value}") for key, value in _iterate_dotted_key_values(options))
+    return ":".join([name, *parts])[:MAX_NAME_LENGTH]
 
 
 def _iterate_dotted_key_values(values: Mapping[str, Node], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -1,0 +1,88 @@
+"""Find the passwords that a stored scenario lacks: in scenarios that this process loads, and in the original file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from fedsim.core.addresses import hide_address_password, is_address, is_masked, remember_password, restore_password
+from fedsim.core.config.input_files import resolve_path
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.scenario.serialization import map_addresses
+from fedsim.scenario.tree_walking import map_children
+from fedsim.scenario.yaml_tree import ListNode, MappingNode, Node, ScalarNode
+
+MAX_FILE_BYTES = 2**20
+
+
+def exchange_passwords(tree: MappingNode) -> MappingNode:
+    """Remember the passwords in a scenario. If it is a stored one, return it with those that are known."""
+    addresses = [*_list_addresses(tree)]
+    for address in addresses:
+        remember_password(address)
+    if not is_loading_saved_scenario() or not any(map(is_masked, addresses)):
+        return tree
+    restored = _restore(tree)
+    assert isinstance(restored, MappingNode)
+    return restored
+
+
+def _list_addresses(node: Node) -> Iterator[str]:
+    if isinstance(node, ScalarNode):
+        if is_address(node.value):
+            yield str(node.value)
+        return
+    for child in node.items if isinstance(node, ListNode) else (entry.node for entry in node.entries.values()):
+        yield from _list_addresses(child)
+
+
+def _restore(node: Node) -> Node:
+    if isinstance(node, ScalarNode) and is_masked(node.value):
+        return ScalarNode(restore_password(str(node.value)), node.location)
+    return map_children(node, lambda _, child: _restore(child))
+
+
+def list_masked_addresses(settings: Any) -> list[str]:
+    """Return the addresses without their passwords in a scenario, or in a part of it."""
+    return [address for address in _collect_addresses(settings) if is_masked(address)]
+
+
+def read_passwords(masked: Iterable[str], files: Iterable[Path]) -> None:
+    """Remember the passwords of these addresses from the first scenario file, or base file, that has them."""
+    wanted = {address for address in masked if restore_password(address, reads_environment=False) == address}
+    seen: set[Path] = set()
+    for file in files if wanted else ():
+        for address in _read_addresses(file, seen):
+            if (hidden := hide_address_password(address)) in wanted and hidden != address:
+                wanted.remove(hidden)
+                remember_password(address)
+
+
+def _read_addresses(file: Path, seen: set[Path]) -> Iterator[str]:
+    # The file is only parsed, because loading it would import its plugins, and fail for unrelated edits.
+    with suppress(OSError, ValueError, RecursionError, RuntimeError, yaml.YAMLError):
+        if file.resolve() in seen or not file.is_file() or file.stat().st_size > MAX_FILE_BYTES:
+            return
+        seen.add(file.resolve())
+        settings = yaml.load(file.read_bytes(), Loader=yaml.BaseLoader)
+        if not isinstance(settings, dict):
+            return
+        yield from _collect_addresses(settings)
+        bases = settings.get("extends", [])
+        for base in reversed(bases if isinstance(bases, list) else [bases]):
+            yield from _read_addresses(resolve_path(str(base), str(file.parent)), seen)
+
+
+def _collect_addresses(settings: Any) -> list[str]:
+    found = []
+
+    def collect(address: str) -> str:
+        found.append(address)
+        return address
+
+    map_addresses(settings, collect)
+    return found
