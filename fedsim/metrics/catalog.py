@@ -46,7 +46,8 @@ _GROUP_SCORE_NAME = re.compile(r"group_(?:personal_)?([^.]+)\..+")
 class MetricCatalog:
     """The metrics that all runs share, and those of one run's plugins and task. A name may end in a `.tag`.
 
-    `returned` collects the names that the run's plugins return, which need no definition.
+    `returned` collects the names that the run's plugins return, which need no definition. `borrowed` has the names
+    of the metrics that come from another entry of the run's study.
 
     >>> catalog = MetricCatalog()
     >>> catalog.define("test_top_7").better, catalog.find("test_top_0"), catalog.require("probe_variance.mifa").unit
@@ -58,6 +59,7 @@ class MetricCatalog:
     plugin_metrics: Mapping[str, Metric] = field(default_factory=dict)
     task_metrics: Mapping[str, TaskMetric] = field(default_factory=dict)
     returned: set[str] = field(default_factory=set)
+    borrowed: Set[str] = frozenset()
 
     @property
     def registered(self) -> dict[str, Metric]:
@@ -205,14 +207,26 @@ class _StoredCatalog(MetricCatalog):
         return super().define(name)
 
 
-def build_catalog(task: LearningTask | None, plugin_files: Collection[str]) -> MetricCatalog:
-    """Return the catalog of a run. If two of its files register one name, the first file's definition holds."""
+def build_catalog(
+    task: LearningTask | None, plugin_files: Collection[str], other_files: Collection[str] = ()
+) -> MetricCatalog:
+    """Return the catalog of a run. If two of its files register one name, the first file's definition holds.
+
+    Of the `other_files`, it has only the metrics with a function, because the run's code returns no others.
+    """
     plugin_metrics: dict[str, Metric] = {}
     for file in plugin_files:
         for name, metric in registrations.get_registered(file).items():
             plugin_metrics.setdefault(name, metric)
+    own = {*plugin_metrics}
+    for file in other_files:
+        for name, metric in registrations.get_registered(file).items():
+            if metric.of is not None:
+                plugin_metrics.setdefault(name, metric)
     task_metrics = None if task is None else task.metrics
-    return MetricCatalog(plugin_metrics, {metric.name: metric for metric in task_metrics or ()})
+    return MetricCatalog(
+        plugin_metrics, {metric.name: metric for metric in task_metrics or ()}, borrowed=plugin_metrics.keys() - own
+    )
 
 
 def read_catalog(summaries: Iterable[Summary]) -> MetricCatalog:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from fedsim.metrics.catalog import format_title, get_process_catalog
+from fedsim.metrics.catalog import MetricCatalog, format_title, get_process_catalog
 from fedsim.metrics.metric import Fact, Metric
 from fedsim.metrics.registration import METRICS as METRICS
 from fedsim.metrics.registration import load_builtin_metrics as load_builtin_metrics
@@ -120,7 +120,7 @@ def get_metric_bounds(name: str) -> tuple[float, float]:
     return get_process_catalog().get_bounds(name)
 
 
-def check_target_in_metric_range(name: str, target: float) -> str | None:
+def check_target_in_metric_range(name: str, target: float, catalog: MetricCatalog | None = None) -> str | None:
     """Return an error message if `target` is outside the metric's range, else None.
 
     >>> check_target_in_metric_range("test_accuracy", 90)
@@ -129,7 +129,7 @@ def check_target_in_metric_range(name: str, target: float) -> str | None:
     'test_loss is never below 0, so it never reaches -1'
     >>> check_target_in_metric_range("test_accuracy", 0.9)
     """
-    low, high = get_metric_bounds(name)
+    low, high = (catalog or get_process_catalog()).get_bounds(name)
     if (low, high) == (0, 1) and not low <= target <= high:
         return f"{name} is a fraction between 0 and 1, so it never reaches {target:g}"
     if target > high:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +15,14 @@ from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.metrics.catalog import MetricCatalog, build_catalog
 from fedsim.metrics.metric import Metric
-from fedsim.plugins.errors import locate_error_in_user_code, wrap_user_error
+from fedsim.plugins.errors import InvalidPluginError, locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import hash_object_contents
-from fedsim.plugins.reference import PluginRef
+from fedsim.plugins.reference import PluginRef, is_plugin_reference, load_plugin_from_reference
 from fedsim.scenario.scenario import Scenario
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
+
+log = logging.getLogger("fedsim")
 
 ObjectFingerprints = tuple[tuple[str, int, str], ...]
 """For each plugin object without a source file: its dotted scenario key, its `id()` and a hash of its contents."""
@@ -35,7 +39,31 @@ def find_plugins(scenario: Scenario) -> dict[str, PluginRef]:
 def build_run_catalog(scenario: Scenario) -> MetricCatalog:
     """Return the catalog of the metrics that a run of this scenario can report."""
     files = [file for plugin in find_plugins(scenario).values() for file in _list_files(plugin)]
-    return build_catalog(scenario.task, files)
+    other_files = [file for plugin in load_metric_plugins(scenario) for file in _list_files(plugin)]
+    return build_catalog(scenario.task, files, other_files)
+
+
+def load_metric_plugins(scenario: Scenario) -> list[PluginRef]:
+    """Load `metrics.defined_in`. These files do not affect training, so the run goes on without one that is gone."""
+    plugins = []
+    loaded = {str(plugin.text): plugin for plugin in find_plugins(scenario).values()}
+    for reference in scenario.metrics.defined_in or ():
+        try:
+            plugins.append(loaded.get(reference) or load_plugin_from_reference(reference, scenario.folder, ""))
+        except (InvalidPluginError, KeyError) as error:
+            problem = error if is_plugin_reference(reference) else "write ./file.py:Name or package.module:Name"
+            _warn_once(f"metrics.defined_in: the metrics of {reference} are not measured: {problem}")
+    return plugins
+
+
+@cache
+def _warn_once(text: str) -> None:
+    log.warning("%s", text)
+
+
+def list_computed_metrics(plugin: PluginRef) -> Mapping[str, Metric]:
+    """Return the metrics with a function `of` that a plugin's files register."""
+    return build_catalog(None, (), _list_files(plugin)).plugin_metrics
 
 
 def find_metric_clashes(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -15,9 +15,12 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.core.behaviors import FORMATS
 from fedsim.core.config.input_files import resolve_path
+from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import METADATA_FILE
+from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.metrics.passwords import hide_passwords
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.state import has_undelivered_events, read_json
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
@@ -79,6 +82,19 @@ def ask_own_database(reader: RunFolderReader, rows: Sequence[RunRow]) -> Absence
         if store := reader.open(locate_own_database(rows[0])):
             return explain_absences(store, rows)
     return None
+
+
+def is_deleted(reader: RunFolderReader, folder: Path) -> bool:
+    """Return whether the database that an ended run wrote to has deleted it."""
+    with suppress(SQLAlchemyError, ScenarioError):
+        summary = read_summary(folder)
+        address = locate_database_from_summary(folder, summary)
+        run = str(summary.get("run"))
+        if address is not None and (store := reader.open(address)):
+            with store.read_connection() as connection:
+                is_recorded = connection.scalar(select(schema.runs.c.run).where(schema.runs.c.run == run)) is not None
+                return not is_recorded and bool(read_deletions(connection, [run]))
+    return False
 
 
 def drop_deleted_runs(argument: str, rows: Sequence[RunRow], store: Store | None) -> list[RunRow]:

@@ -25,6 +25,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
+from fedsim.core.addresses import hide_passwords
 from fedsim.core.wording import count_noun
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
@@ -41,6 +42,7 @@ from fedsim.study.execution.run_execution import (
     lock_study_folder,
 )
 from fedsim.study.execution.runner import StudyRunner
+from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
 from fedsim.study.sweep_trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_not_measured
 from fedsim.system.owned_files import write_outputs
@@ -311,7 +313,9 @@ def _expand_hyperparameter_grid(
         others = {key: value for key, value in combination.items() if key not in ("seed", "name")}
         name = f"{scenario.name}: {format_settings(others)}"[:200] if others else scenario.name
         grid.append((combination, replace(scenario, name=name)))
-    return grid
+    scenarios = dict(enumerate(scenario for _, scenario in grid))
+    warn_of_different_definitions(scenarios.values())
+    return [*zip(values, share_metrics(scenarios).values(), strict=True)]
 
 
 def _collect_final_metrics(point: SweepRun) -> dict[str, float]:
@@ -323,7 +327,8 @@ def _build_run_result_row(point: SweepRun) -> dict[str, Any]:
     outcome = point.outcome
     summary: Summary = outcome.summary if outcome is not None else {}
     row: dict[str, Any] = {
-        key: value if isinstance(value, int | float | str) else str(value) for key, value in point.values.items()
+        key: value if isinstance(value, int | float) else hide_passwords(str(value))
+        for key, value in point.values.items()
     }
     row |= {
         "status": outcome.status if outcome is not None else "not run",

@@ -359,10 +359,23 @@ class ComparisonStatistics:
         """Return the p-value of the log-rank test that a strategy and the baseline reach the target equally soon."""
         if not (self._is_target_measured(label) and self._is_target_measured(self.baseline)):
             return nan
-        return log_rank_p_value(self.rounds_to_target[label], self.rounds_to_target[self.baseline])
+        return log_rank_p_value(self._list_measured_rounds(label), self._list_measured_rounds(self.baseline))
 
     def _is_target_measured(self, label: str) -> bool:
-        return self.target is not None and self._results.is_measured(self.target.metric, label)
+        if self.target is None or not self._list_measured_rounds(label):
+            return False
+        return self._results.is_measured(self.target.metric, label)
+
+    def _lacks_target_metric(self, label: str, seed: int) -> bool:
+        """Return whether a run has ended without the target's metric, and so has not missed the target either."""
+        run = self._results.counted[label].get(seed)
+        if self.target is None or run is None or not run.succeeded or not run.row.summary.get("status"):
+            return False
+        return not self._results.read_curve(run, self.target.metric)
+
+    def _list_measured_rounds(self, label: str) -> list[RoundsToTarget]:
+        by_seed = zip(self.seeds, self.rounds_to_target[label], strict=True)
+        return [rounds for seed, rounds in by_seed if not self._lacks_target_metric(label, seed)]
 
     @cached_property
     def table(self) -> pd.DataFrame:
@@ -381,10 +394,11 @@ class ComparisonStatistics:
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
-                median = compute_median_rounds_to_target(self.rounds_to_target[label])
+                measured = self._list_measured_rounds(label)
+                median = compute_median_rounds_to_target(measured or self.rounds_to_target[label])
                 row["rounds_to_target"] = median.round if self._is_target_measured(label) else nan
                 row["rounds_to_target_censored"] = median.censored
-                row["reached"] = sum(not run.censored for run in self.rounds_to_target[label])
+                row["reached"] = sum(not run.censored for run in measured) if measured else nan
                 if label != self.baseline:
                     row |= self.compute_extra_rounds_to_target(label).as_columns("rounds_to_target_difference")
                     row["rounds_to_target_p_logrank"] = self.compute_log_rank_p_value(label)

@@ -16,7 +16,7 @@ from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import describe_rounds, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, measure_spending
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import check_target_in_metric_range, get_display_name
+from fedsim.metrics.registry import check_target_in_metric_range
 from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.store.queries import Series
 
@@ -86,7 +86,7 @@ class Measure:
     def check(self) -> None:
         """Raise ScenarioError if the runs cannot be measured in this way."""
         if self.target is not None:
-            if problem := check_target_in_metric_range(self.metric, self.target):
+            if problem := check_target_in_metric_range(self.metric, self.target, self.runs.catalog):
                 raise ScenarioError(f"--target: {problem}")
             if self.direction is None:
                 raise ScenarioError(
@@ -147,7 +147,8 @@ class Measure:
         axis, limit = self.budget
         if axis == "round":
             return f"{averaged}up to round {limit:.10g}" if averaged else f"{when} round {limit:.10g}"
-        return f"{averaged}within a budget of {limit:,.12g} {_BUDGET_UNITS.get(axis, f'in {get_display_name(axis)}')}"
+        unit = _BUDGET_UNITS.get(axis) or f"in {self.runs.catalog.get_title(axis)}"
+        return f"{averaged}within a budget of {limit:,.12g} {unit}"
 
     def read(self, run: RecordedRun) -> Sample:
         """Return a run's number."""

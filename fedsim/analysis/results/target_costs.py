@@ -45,13 +45,18 @@ class CostRow:
     setting: str
     method: Method
     costs: Mapping[int, Cost]
-    is_measured: bool = True
     run_ids: tuple[str, ...] = ()
+    unmeasured_seeds: tuple[int, ...] = ()
+
+    @property
+    def measured(self) -> list[Cost]:
+        """The costs of the seeds that have the target's metric."""
+        return [cost for seed, cost in self.costs.items() if seed not in self.unmeasured_seeds]
 
     @cached_property
     def median(self) -> Cost:
         """The median of each cost. For an even number of seeds, it is the mean of the middle two."""
-        return Cost(*np.median([*self.costs.values()], axis=0).tolist())
+        return Cost(*np.median(self.measured or [Cost()], axis=0).tolist())
 
     @property
     def num_reached(self) -> int:
@@ -78,8 +83,14 @@ class TargetCosts:
                 )
                 if costs := {seed: self._measure(results, run) for seed, run in begun.items()}:
                     is_measured = any(results.read_curve(run, self.target.metric) for run in runs)
+                    # A run that has ended without the metric has not missed the target either.
+                    unmeasured = [
+                        seed
+                        for seed, run in begun.items()
+                        if not is_measured or (run.succeeded and not results.read_curve(run, self.target.metric))
+                    ]
                     ids = tuple(run.row.run for run in begun.values())
-                    rows.append(CostRow(setting, results.methods[label], costs, is_measured, ids))
+                    rows.append(CostRow(setting, results.methods[label], costs, ids, tuple(unmeasured)))
         return rows
 
     @cached_property
@@ -130,7 +141,7 @@ class TargetCosts:
         return all(map(isfinite, own)) and not any(time <= own[0] and sent <= own[1] for time, sent in others)
 
     def to_frame(self) -> pd.DataFrame:
-        """Return a row for each run. A run that missed the target has no costs."""
+        """Return a row for each run. It has no costs if it missed the target, and no `reached` without the metric."""
         import pandas as pd
 
         records = [
@@ -139,6 +150,9 @@ class TargetCosts:
             for seed, cost in row.costs.items()
         ]
         frame = pd.DataFrame(records, columns=["setting", "method", "seed", "reached", *Cost._fields])
+        is_unmeasured = [seed in row.unmeasured_seeds for row in self.rows for seed in row.costs]
+        if any(is_unmeasured):
+            frame["reached"] = frame["reached"].astype("boolean").mask(is_unmeasured)
         return frame.round({"bytes": 0}).astype({"rounds": "Int64", "bytes": "Int64"})
 
 

@@ -8,7 +8,6 @@ import numpy as np
 
 from fedsim.analysis.results.confidence_bands import Rounds, Vector
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
-from fedsim.metrics.registry import get_metric_or_placeholder
 
 MetricSeries = tuple[Rounds, Vector]
 BYTES_UP = "bytes_up"
@@ -43,7 +42,7 @@ def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds
     for axis in axes:
         if curve := stored.get((run.row.run, get_metric_for_axis(axis))):
             at, spent = curve
-            metric = get_metric_or_placeholder(axis)
+            metric = runs.catalog.define(axis)
             if metric.is_summable_over_rounds or axis == UPDATES_AXIS:
                 spent = np.cumsum(np.nan_to_num(spent))
             if at[0] > 0 and (metric.unit in ("bytes", "s") or axis == UPDATES_AXIS):

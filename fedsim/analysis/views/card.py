@@ -52,8 +52,10 @@ def read_values(comparison: ComparisonStatistics, metric: str, label: str, at: R
 def read_rounds_to_target(
     comparison: ComparisonStatistics, label: str, other: str | None = None
 ) -> list[RoundsToTarget]:
-    """Return an entry's rounds to the target, for the seeds that it and `other` have run."""
+    """Return an entry's rounds to the target, for the seeds in which it and `other` have measured its metric."""
     absent = {run.seed for run in comparison.entries if run.label in (label, other) and run.outcome.status == NOT_RUN}
+    labels = {label, other} & {*comparison.labels}
+    absent |= {seed for seed in comparison.seeds for one in labels if comparison._lacks_target_metric(str(one), seed)}
     by_seed = zip(comparison.seeds, comparison.rounds_to_target[label], strict=True)
     return [rounds for seed, rounds in by_seed if seed not in absent]
 

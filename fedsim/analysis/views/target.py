@@ -29,7 +29,7 @@ def build_target_table(costs: TargetCosts) -> Table:
         columns["setting"] = [names[row.setting] for row in rows]
     columns["method"] = [row.method.title for row in rows]
     stub = len(columns)
-    columns["reached"] = [f"{row.num_reached}/{len(row.costs)}" for row in rows]
+    columns["reached"] = [f"{row.num_reached}/{len(row.measured)}" if row.measured else "–" for row in rows]
     columns["rounds"] = [_format_rounds(row) for row in rows]
     if any(isfinite(row.median.virtual_s) for row in rows):
         columns[_name_time(costs)] = [_format_time(costs, row) for row in rows]
@@ -89,7 +89,7 @@ def _shorten_settings(costs: TargetCosts) -> dict[str, str]:
 
 
 def _format_rounds(row: CostRow) -> str:
-    if not row.is_measured:
+    if not row.measured:
         return NOT_MEASURED
     return f"{row.median.rounds:,.10g}" if row.median.is_reached else NOT_REACHED
 
@@ -109,8 +109,10 @@ def _format_amount(value: float) -> str:
 def _list_notes(costs: TargetCosts) -> Iterator[str]:
     if any(map(costs.is_unbeaten, costs.rows)):
         yield f"*: no other row beats it in both {'time' if costs.has_clock else 'rounds'} and MB."
-    if any(row.num_reached < len(row.costs) for row in costs.rows):
+    if any(row.num_reached < len(row.measured) for row in costs.rows):
         yield "A seed that misses the target counts as infinite."
+    if unmeasured := sum(len(row.unmeasured_seeds) for row in costs.rows):
+        yield f"Left out, because the metric was not measured: {count_noun(unmeasured, 'run')}."
     runs = costs.runs.runs
     if unfinished := sum(not run.succeeded for run in runs):
         yield f"Failed, diverged or unfinished: {count_noun(unfinished, 'run')}, counted up to their last evaluation."

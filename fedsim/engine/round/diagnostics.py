@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import logging
+from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
@@ -20,11 +22,15 @@ from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.summary_types import Summary
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 from fedsim.participation.buffered.statistics import summarize_staleness
+from fedsim.plugins.errors import format_error
+from fedsim.scenario.plugins import build_run_catalog
 from fedsim.server.base import RoundResult
 from fedsim.server.strategy import RuleStrategy
 
 if TYPE_CHECKING:
     from fedsim.server.probe import BiasVarianceProbe
+
+log = logging.getLogger("fedsim")
 
 
 @dataclass
@@ -134,13 +140,34 @@ class CustomMetrics(RoundFeature):
 
     loop: AnyRoundLoop
     metrics: Sequence[Metric]
+    _has_warned: set[str] = field(default_factory=set)
 
     def after_step(self, record: AnyRecord) -> None:
         round = Round(record.number, record.outcome.cohort.clients, record.values)
         if isinstance(self.loop, ServerLoop):
             assert isinstance(record.outcome, RoundResult)
             round = replace(round, params=self.loop.trained_params, update=record.outcome.update)
-        record.values |= {metric.name: float(metric.of(round)) for metric in self.metrics if metric.of is not None}
+        record.values |= dict(self._measure(round))
+
+    def _measure(self, round: Round) -> Iterator[tuple[str, float]]:
+        for metric in self.metrics:
+            assert metric.of is not None
+            try:
+                yield metric.name, float(metric.of(round))
+            except Exception as error:
+                # Another entry's metric may need what only that entry has, such as a global model.
+                if metric.name not in self._borrowed:
+                    raise
+                if metric.name not in self._has_warned:
+                    self._has_warned.add(metric.name)
+                    text = "%s: not measured in round %d of %s, because its function fails: %s"
+                    log.warning(
+                        text, metric.name, round.number, self.loop.experiment.scenario.name, format_error(error)
+                    )
+
+    @cached_property
+    def _borrowed(self) -> Set[str]:
+        return build_run_catalog(self.loop.experiment.scenario).borrowed
 
     def after_evaluation(self, round: int, values: dict[str, float]) -> None:
         # A user's metric wins over a later built-in of its name.

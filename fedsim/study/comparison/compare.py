@@ -60,6 +60,7 @@ from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.execution.stored_runs import find_study_from_older_release
 from fedsim.study.execution.workers import WorkerPool, validate_runs_in_worker
+from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
 from fedsim.study.tuning.failures import name_trial
 from fedsim.study.tuning.held_out import SplitFixer
 from fedsim.study.tuning.optimized_metric import (
@@ -224,6 +225,7 @@ def open_comparison(
     runs = plan(StoredTuning() if tune is None else _find_tuning(out, prefix, plan)).list_runs()
     warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
     warn_of_unused_seeds(scenario, seeds)
+    warn_of_different_definitions(run.scenario for run in runs)
     trials = [run for run in runs if run.trial is not None]
     with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
         yield plan(StoredTuning() if tune is None else find_stored_tuning(folder)), folder
@@ -302,8 +304,9 @@ def plan_comparison(
     A plan that will run needs `loads_data`, or tuning takes a custom dataset to have a test set of its own.
     """
     splits = SplitFixer(loads_data)
+    others = [setting.scenario for setting in list_settings(scenario) if setting.values]
     parts = [
-        _plan_setting(setting, seeds, target, tune, list_setting_keys(scenario, setting), splits)
+        _plan_setting(setting, seeds, target, tune, list_setting_keys(scenario, setting), splits, others)
         for setting in list_settings(scenario)
     ]
     return ComparisonPlan(scenario, seeds, parts, _find_baseline_strategy(baseline, parts[0]), target)
@@ -447,6 +450,7 @@ def _plan_setting(
     tune: HyperparameterTuningOptions | None,
     setting_keys: Sequence[str],
     splits: SplitFixer,
+    others: Sequence[Scenario],
 ) -> _SettingPlan:
     """Build and check the scenario of each entry in one setting."""
     scenario = setting.scenario
@@ -458,7 +462,7 @@ def _plan_setting(
             f"{tune.name_option()}: {varied[0]} is also an axis of `across`; remove it from one of them"
         )
     entries = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
-    scenarios = _build_compared_scenarios(scenario, entries)
+    scenarios = share_metrics(_build_compared_scenarios(scenario, entries), others)
     grid = None
     if tune is not None:
         behaviors = Behaviors.of_release(tune.release)

@@ -43,6 +43,7 @@ from fedsim.study.execution.run_execution import (
     resolve_local_device,
     with_shared_results_database,
 )
+from fedsim.study.execution.run_warnings import repeat_data_warnings
 from fedsim.study.execution.stored_runs import StoredRun
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,7 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
     # A diverged run stays a job, which reports the stored result without training.
     finished = {index: result for index, result in copied.items() if result.status != "diverged"}
     for index in finished:
-        del jobs[index]
+        repeat_data_warnings(jobs.pop(index).folder.name, finished[index].summary)
     return finished
 
 
@@ -117,6 +118,10 @@ def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
         stored = StoredRun(folder, RunMetadata.read(folder))
         # An older release may have read the same input files differently.
         if stored.has_old_folder_format or not stored.can_be_reused(planned):
+            return False
+        # Each run measures the metrics of its own study.
+        defined_in = stored.metadata.scenario["metrics"].get("defined_in") or ()
+        if tuple(defined_in) != (planned.scenario.metrics.defined_in or ()):
             return False
         result = find_finished_run(folder, planned, or_diverged=True)
         if result is None:

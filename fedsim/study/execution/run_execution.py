@@ -6,8 +6,9 @@ import json
 import logging
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -59,10 +60,12 @@ from fedsim.scenario.plugins import (
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.execution.cluster.connection import keep_ray_session_open
 from fedsim.study.execution.run_warnings import (
+    UNCOUNTED,
     RunWarning,
     attribute_steps,
     count_warnings,
     keep_warnings,
+    repeat_data_warnings,
     repeat_warnings,
 )
 from fedsim.study.execution.stored_runs import (
@@ -73,6 +76,7 @@ from fedsim.study.execution.stored_runs import (
     list_stored_runs,
     sort_stored_runs_by_label_match,
 )
+from fedsim.study.shared_metrics import warn_of_unmeasured_metrics
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
 from fedsim.system.owned_files import require_own_state
 
@@ -88,6 +92,7 @@ DATABASE_FILE = "fedsim.db"
 STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning", "card.json", "runs.jsonl")
 """The files and folders that a study writes next to its run folders."""
 STUDY_STATE_FILES = (STUDY_METADATA_FILE, PLAN_FILE, ".tuning.json", ".recorded.json")
+_warnings_by_files: dict[tuple[tuple[str, str], ...], list[str]] = {}
 STUDY_FORMAT = VersionedFormat("study")
 CRASH_EXIT_CODE = 1
 """The exit code of a run whose process died or that hit an internal error."""
@@ -256,8 +261,18 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     """Return the output folder of each planned run, named after the run's label and a hash of its settings.
 
     Older fedsim releases named these folders differently. If such a folder holds the same run, it is reused. A run
-    with a fault that was corrected since stays as it is, and the planned run gets a folder beside it.
+    that was deleted from its database, or that has a fault that was corrected since, stays as it is, and the planned
+    run gets a folder beside it.
     """
+    # Imported here, so that a worker does not wait for the database libraries.
+    from fedsim.store.deleted_runs import is_deleted
+    from fedsim.store.run_folders import RunFolderReader
+
+    with closing(RunFolderReader()) as reader:
+        return _choose_run_folders(parent, plan, partial(is_deleted, reader))
+
+
+def _choose_run_folders(parent: Path, plan: Sequence[PlannedRun], is_deleted: Callable[[Path], bool]) -> list[Path]:
     folders: list[Path] = []
     for run in plan:
         digest = compute_run_hash(run.scenario, run.inputs)
@@ -267,7 +282,7 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
             name = f"{name_run_folder(run.label)}-{digest}"
         number = 2
         path = parent / name
-        while path in folders or is_branch(path) or _has_corrected_fault(path, run):
+        while path in folders or is_branch(path) or _has_corrected_fault(path, run) or is_deleted(path):
             path = parent / f"{name}-{number}"
             number = number + 1
         folders.append(path)
@@ -279,7 +294,9 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     )
     for index in missing:
         same = (
-            run for run in sort_stored_runs_by_label_match(unclaimed, plan[index]) if run.can_be_reused(plan[index])
+            run
+            for run in sort_stored_runs_by_label_match(unclaimed, plan[index])
+            if run.can_be_reused(plan[index]) and not is_deleted(run.folder)
         )
         if (stored := next(same, None)) is not None:
             folders[index] = stored.folder
@@ -361,9 +378,11 @@ def split_finished_and_pending_runs(
     for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result
+            repeat_data_warnings(folder.name, result.summary)
         else:
             require_free_names(folder, find_user_files(folder))
             jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite)
+    warn_of_unmeasured_metrics([(plan[index].scenario, result.summary) for index, result in finished.items()])
     return finished, jobs
 
 
@@ -500,6 +519,7 @@ class SequentialScenarioRunner:
         self._session: tuple[str, RaySession] | None = None
         self._data: tuple[Any, ClientData] | None = None
         self._data_warnings: list[RunWarning] = []
+        self._data_texts: list[str] = []
 
     def __enter__(self) -> SequentialScenarioRunner:
         return self
@@ -517,6 +537,10 @@ class SequentialScenarioRunner:
             self._data_warnings.clear()
             with keep_warnings(self._data_warnings):
                 loaded = scenario.load_data()
+            # A reader logs some warnings only once in a process, which may have been for an earlier runner.
+            once = _warnings_by_files.setdefault(tuple((file.path, file.sha256) for file in files), [])
+            once += [warning.text for warning in self._data_warnings if files and warning.run == UNCOUNTED]
+            self._data_texts = [*dict.fromkeys([*once, *(warning.text for warning in self._data_warnings)])]
             require_unchanged_input_files(files)  # The files may have changed during loading.
             self._data = (cache_key, loaded)
         else:
@@ -608,6 +632,7 @@ class SequentialScenarioRunner:
                         existing = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(existing, Run):
                         return existing
+                    existing.data_warnings = self._data_texts
                     return Run.from_session(existing, (yield from existing.run_as_pausable_generator()))
             except NewerFormatError:
                 raise
@@ -617,6 +642,7 @@ class SequentialScenarioRunner:
         exists |= was_cut_off_at_start(folder)
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
+            session.data_warnings = self._data_texts
             return Run.from_session(session, (yield from session.run_as_pausable_generator()))
 
     def _get_ray_session(self, scenario: Scenario) -> RaySession | None:

@@ -17,6 +17,8 @@ from inspect import GEN_CLOSED, getgeneratorstate
 from threading import Lock, Timer
 from typing import NamedTuple, TypeVar
 
+from fedsim.metrics.summary_types import Summary
+
 log = logging.getLogger(__name__)
 
 MAX_DELAY_S = 300.0
@@ -119,6 +121,12 @@ def repeat_warnings(kept: list[RunWarning]) -> None:
     """Log earlier warnings for the current run, which shares their cause."""
     for run, text in dict.fromkeys(kept):
         report_warning(RunWarning(UNCOUNTED if run == UNCOUNTED else _run.get(), text))
+
+
+def repeat_data_warnings(run: str, summary: Summary) -> None:
+    """Log what a run that is reused has stored about loading its data."""
+    for text in summary.get("data_warnings", ()):
+        report_warning(RunWarning(run, text))
 
 
 @contextmanager

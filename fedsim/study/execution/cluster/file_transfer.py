@@ -19,7 +19,7 @@ from zipfile import ZipFile
 from fedsim.core import FedsimError
 from fedsim.core.config.input_files import InputFile, hash_input_file, iterate_files_in_folder
 from fedsim.run_folder.writer import RunFolder
-from fedsim.scenario.plugins import collect_plugin_sources
+from fedsim.scenario.plugins import collect_plugin_sources, load_metric_plugins
 from fedsim.study.execution.run_execution import ExecutableRun
 from fedsim.system.files import atomic_write, reporting_disk_errors
 from fedsim.system.process_resources import lock_file
@@ -67,6 +67,8 @@ class InputFileUploader:
         for job in jobs:
             files.update(item.path for item in job.inputs if item.is_copied_to_other_machines)
             files.update(map(str, collect_plugin_sources(job.scenario).values()))
+            measuring = (path for plugin in load_metric_plugins(job.scenario) for path in plugin.files.values())
+            files.update(str(path) for path in measuring if path.suffix == ".py")
             folders.update(item.path for item in job.inputs if item.is_folder)
         for path in files - self._files.keys():
             content = Path(path).read_bytes()

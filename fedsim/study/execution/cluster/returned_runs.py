@@ -72,7 +72,8 @@ def build_worker_scenario(scenario: Scenario, device: Device) -> Scenario:
     checkpoint = scenario.checkpoint
     if checkpoint is not None and not is_url(checkpoint.path or ""):
         checkpoint = replace(checkpoint, path=None)
-    return replace(scenario, engine=engine, metrics=MetricsConfig(), checkpoint=checkpoint, origin=None)
+    metrics = MetricsConfig(defined_in=scenario.metrics.defined_in)
+    return replace(scenario, engine=engine, metrics=metrics, checkpoint=checkpoint, origin=None)
 
 
 def check_sinks(scenarios: Iterable[Scenario]) -> None:
