@@ -111,6 +111,9 @@ class Behaviors:
         "0.4",
         "A pretrained model gets its tokenizer's inputs and padding, and keeps a trained head that names all classes.",
     )
+    spells_out_end_tokens: bool = since(
+        "0.11", "For BART's and T5's classifiers, an end token inside some of the texts is read as ordinary characters."
+    )
 
     # Participation and time
     matches_client_names: bool = since(

@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX
 from fedsim.models.pretrained.conversations import ChatTemplate, Message, Span, count_common_start, parse_messages
 from fedsim.models.pretrained.loading import find_first_position, load_config, load_tokenizer
@@ -61,7 +62,9 @@ class TextEncoder:
     """
 
     def __init__(self, model: HuggingFace, max_length: int | None) -> None:
-        positions = _get_max_sequence_length(load_config(model).get_text_config())
+        config = load_config(model)
+        positions = _get_max_sequence_length(config.get_text_config())
+        self._counts_end_tokens = config.is_encoder_decoder and get_behaviors().spells_out_end_tokens
         self._tokenizer = load_tokenizer(model)
         limit = min(self._tokenizer.model_max_length, positions)
         if max_length is not None and max_length > limit:
@@ -116,13 +119,26 @@ class TextEncoder:
         self, texts: Sequence[str], pairs: Sequence[str] | None, *, special_tokens: bool
     ) -> TokenizedTexts:
         columns = [list(texts)] if pairs is None else [list(texts), list(pairs)]
-        inputs = dict(self._call_tokenizer(*columns, add_special_tokens=special_tokens))
+        options = {"add_special_tokens": special_tokens}
+        if special_tokens and self._counts_end_tokens and self._has_stray_end_tokens(columns):
+            options["split_special_tokens"] = True
+        inputs = dict(self._call_tokenizer(*columns, **options))
         num_long = sum(len(row) > self.max_length for row in inputs["input_ids"])
         if num_long:
             limit = {"truncation": True, "max_length": self.max_length}
-            inputs = dict(self._call_tokenizer(*columns, add_special_tokens=special_tokens, **limit))
+            inputs = dict(self._call_tokenizer(*columns, **options, **limit))
         inputs.pop(ATTENTION_MASK, None)
         return TokenizedTexts(inputs.pop("input_ids"), None, num_long, inputs)
+
+    def _has_stray_end_tokens(self, columns: list[list[str]]) -> bool:
+        """BART's and T5's classifiers fail unless all texts of a batch have equally many end tokens."""
+        end = self._tokenizer.eos_token
+        counts = [sum(text.count(end) for text in row) for row in zip(*columns, strict=True)] if end else []
+        if len(set(counts)) < 2:
+            return False
+        text = f"{sum(map(bool, counts)):,} of {len(counts):,} rows contain the model's end token {end}"
+        log.warning("data.text: %s, so special tokens inside all texts are read as ordinary characters", text)
+        return True
 
     def _encode_documents(self, texts: Sequence[str]) -> Iterator[Row]:
         for row, (text, chat) in enumerate(zip(texts, _parse_column("text", texts), strict=True)):
