@@ -107,9 +107,8 @@ class Comparison(ComparisonStatistics):
         return TargetCosts({"": self._results}, self.requested_target)
 
     def __repr__(self) -> str:
-        return (
-            f"Comparison({self.name}: {', '.join(self.labels)}; {count_noun(len(self.seeds), 'seed')}; {self.folder})"
-        )
+        labels = ", ".join(label.removeprefix("object:") for label in self.labels)
+        return f"Comparison({self.name}: {labels}; {count_noun(len(self.seeds), 'seed')}; {self.folder})"
 
     def __str__(self) -> str:
         return render_text(build_answer(self), ANSWER_WIDTH)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
@@ -17,12 +18,13 @@ from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults
-from fedsim.analysis.views.chart import drop_notes, name_methods
+from fedsim.analysis.views.chart import TileMap, drop_notes, name_methods
 from fedsim.analysis.views.comparison import (
     build_answer,
     build_details,
     build_paper_frame,
     build_paper_table,
+    list_bold,
     select_main_panels,
 )
 from fedsim.analysis.views.table import split_columns
@@ -56,9 +58,11 @@ def write_comparison_files(comparison: Comparison) -> None:
     tables = {
         CSV_FILE: render_csv(comparison.table.reset_index().assign(**comparison._last_columns)),
         JSON_FILE: json.dumps(to_json_types(comparison.as_json()), indent=2, allow_nan=False) + "\n",
-        TEX_FILE: render_latex(*split_columns(paper)),
+        TEX_FILE: render_latex(*split_columns(paper, most=4), caption=True),
         MARKDOWN_FILE: render_markdown(paper),
-        TABLE_CSV_FILE: render_csv(build_paper_frame(comparison).assign(**comparison._last_columns)),
+        TABLE_CSV_FILE: render_csv(
+            build_paper_frame(comparison).assign(**comparison._last_columns, **list_bold(comparison))
+        ),
     }
     if comparison.tuning is not None:
         tables[TUNING_FILE] = render_csv(comparison.tuning.frame)
@@ -97,6 +101,32 @@ def write_tuning_report(folder: Path, comparisons: Mapping[str, Comparison]) -> 
     return [HtmlReportSection.from_picture("Trials", "The validation score of each trial", picture), *trials]
 
 
-def draw_tuning(searches: Mapping[str, tuple[GridSearchResults, str]]) -> bytes:
+def write_tuning_files(folder: Path, tuning: GridSearchResults, *, is_interrupted: bool = False) -> None:
+    """Write the table and the picture of a setting's trials. An interrupted tuning has picked nothing yet."""
+    frame = tuning.frame
+    if is_interrupted:
+        frame = frame.assign(picked=False, edge=False)
+    searches = {tuning._get_name(label): (tuning.of_method(label), label) for label in tuning.best_settings_by_method}
+    picture = draw_tuning(
+        searches, "Tuning was interrupted, so each choice is only the leader so far" if is_interrupted else ""
+    )
+    folder.mkdir(parents=True, exist_ok=True)
+    write_outputs(folder, {TUNING_FILE: render_csv(frame), PICTURE_FILE: picture})
+
+
+def draw_tuning(searches: Mapping[str, tuple[GridSearchResults, str]], title: str = "") -> bytes:
     """Return a PNG with a panel for each (results, method's label), by title."""
-    return figures.render_panels_png("", [chart_trials(name, *search) for name, search in searches.items()])
+    charts = [chart_trials(name, *search) for name, search in searches.items()]
+    return _draw_once(title, _Charts(repr(charts), charts))
+
+
+@dataclass(frozen=True)
+class _Charts:
+    key: str
+    charts: Sequence[TileMap] = field(compare=False)
+
+
+# A study draws its trials when tuning ends, and needs the same picture for its report.
+@lru_cache(maxsize=32)
+def _draw_once(title: str, charts: _Charts) -> bytes:
+    return figures.render_panels_png(title, charts.charts)

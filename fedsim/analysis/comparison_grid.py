@@ -120,14 +120,14 @@ class ComparisonGrid:
     def _main_table(self) -> MainTable:
         last = next(iter(self.comparisons.values())).last
         options = TableOptions(metrics=[self._metric], last=last, percent=is_fraction(self._metric, [2.0]))
-        return build_table(self._runs, options)
+        return build_table(self._runs, replace(options, bold="unbeaten", caption=True))
 
     @property
     def _figure_options(self) -> Figure:
         if self.figure is not None:
-            return self.figure
+            return replace(self.figure, band=self.figure.band or "sd")
         table = self._main_table.options
-        return Figure(y=(self._metric,), percent=table.percent, smooth=table.last)
+        return Figure(y=(self._metric,), band="sd", percent=table.percent, smooth=table.last)
 
 
 def write_grid_files(grid: ComparisonGrid) -> None:

@@ -39,7 +39,7 @@ FIGURE_FORMATS: tuple[FigureFormat, ...] = ("pdf", "svg", "png", "html")
 FIGURE_FILE = "figure.pdf"
 Names = str | Sequence[str] | None
 FORMATS: dict[str, Callable[[MainTable], str]] = {
-    "latex": lambda table: render_latex(tabulate(table)),
+    "latex": lambda table: render_latex(tabulate(table), caption=table.options.caption),
     "markdown": lambda table: render_markdown(tabulate(table)),
     "csv": lambda table: render_csv(to_flat_frame(table)),
     "text": lambda table: render_text(tabulate(table)) + "\n",
@@ -62,9 +62,10 @@ def table(
     where: Mapping[str, Any] | None = None,
     percent: bool = False,
     digits: int | None = None,
-    bold: bool = True,
+    bold: bool | Literal["unbeaten"] = True,
     marks: bool = True,
     rank: bool = False,
+    caption: bool = False,
     format: str | None = None,
     out: str | os.PathLike[str] | None = None,
     store: str | None = None,
@@ -86,7 +87,9 @@ def table(
     better : "higher" or "lower", for a metric that does not say which values are better.
     where : a value or a list of values by key. Other runs are left out.
     percent, digits : whether to show fractions in percent, and the number of decimals in text.
-    bold, marks, rank : whether to show the best mean, significant paired differences, and each row's mean rank.
+    bold, marks, rank : whether to show the best mean, significant paired differences, and each row's mean rank. With
+        `bold="unbeaten"`, a mean is bold if no other method beats it, as in a study's own files.
+    caption : whether LaTeX typesets the notes below the table. Otherwise they are only comments.
     format : "latex", "markdown", "csv" or "text", to get text instead of a DataFrame.
     out : a file to write, whose name ends in .tex, .md, .csv or .txt.
     store : the results database, for runs that are given by id or name.
@@ -125,6 +128,7 @@ def table(
         bold=bold,
         marks=marks,
         rank=rank,
+        caption=caption,
     )
     items = _list_items(runs)
     with _open_items(items, store, load_scenario_argument(_list_arguments(items))) as (database, found):

@@ -28,6 +28,7 @@ from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_d
 
 if TYPE_CHECKING:
     import pandas as pd
+    from matplotlib.figure import Figure
 
 TUNING_FILE = "tuning.csv"
 BRACKETED = "bracketed"
@@ -86,6 +87,8 @@ class TuningCandidateResult:
 class GridSearchResults:
     """The results of the tuning that chose each method's hyperparameters before a comparison.
 
+    It prints as a table of the `choices`. `frame` lists all trials, and `plot()` draws their scores.
+
     Attributes
     ----------
     metric : the metric that was optimized.
@@ -124,6 +127,34 @@ class GridSearchResults:
     edge_keys: Mapping[str, tuple[str, ...]] | None = None
     untried: Mapping[str, tuple[Mapping[str, float], ...]] = field(default_factory=dict)
     margins: Mapping[str, float | None] = field(default_factory=dict)
+    _names: Mapping[str, str] | None = field(default=None, kw_only=True, compare=False)
+
+    def _get_name(self, label: str) -> str:
+        return (self._names or {}).get(label, label)
+
+    def plot(self) -> Figure:
+        """Return a Matplotlib figure with each method's validation scores over its rates, as in tuning.png."""
+        from fedsim.analysis.render.layout import draw_screen_figure
+        from fedsim.analysis.views.tuning import chart_trials
+
+        labels = self.best_settings_by_method
+        return draw_screen_figure("", [chart_trials(self._get_name(one), self.of_method(one), one) for one in labels])
+
+    def _tabulate_choices(self) -> Table:
+        rows = []
+        for label, best in self.best_settings_by_method.items():
+            count = sum(len(point.results) for point in self.grid_points if point.label == label)
+            score = _describe_trial(best, self._get_metric(label))["score"]
+            rows.append((self._get_name(label), str(count), score, best.settings_text, describe_outcome(self, label)))
+        title = f"Tuned by {self.selection_metric_text}"
+        title += "".join(f"; {self._get_name(one)} by {get_display_name(own)}" for one, own in self.metrics.items())
+        return Table(title, ("", "trials", "score", "chosen", ""), tuple(rows), prose=2)
+
+    def __repr__(self) -> str:
+        return self._tabulate_choices().as_text()
+
+    def _repr_html_(self) -> str:
+        return self._tabulate_choices().as_html()
 
     @property
     def failures(self) -> list[TuningCandidateResult]:
@@ -205,8 +236,12 @@ class GridSearchResults:
             if self.validation_fraction is None
             else f"{self.validation_fraction:.3g} of the training examples, held out"
         )
+        return f"{self._score_name} on {on}"
+
+    @property
+    def _score_name(self) -> str:
         name = get_display_name(self.metric)
-        return f"{name if self.validation_fraction is None else name.replace('test ', 'validation ')} on {on}"
+        return name if self.validation_fraction is None else name.replace("test ", "validation ")
 
     @property
     def summary_lines(self) -> list[str]:

@@ -80,13 +80,13 @@ def test_winner_is_bold_if_it_beats_all_others_significantly(tmp_path: Path) -> 
     assert "| b&c | **0.722** ± 0.050 |" in as_markdown(found)
 
 
-def test_insignificant_winner_is_not_bold(tmp_path: Path) -> None:
+def test_all_that_no_other_beats_are_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE)
     assert paired_difference(CLOSE["b&c"], CLOSE["fed_avg"]).p_value < 0.05  # the baseline alone is beaten
     assert paired_difference(CLOSE["b&c"], CLOSE["mifa"]).p_value > 0.05
     assert find_significantly_best_strategy(found, found.measures[0]) is None
-    assert "mathbf" not in as_latex(found)
-    assert "**" not in as_markdown(found)
+    assert re.findall(r"^(\S+) & \$\\mathbf", as_latex(found), re.MULTILINE) == [r"b\&c", "mifa"]
+    assert re.findall(r"^\| (\S+) \| \*\*", as_markdown(found), re.MULTILINE) == ["b&c", "mifa"]
 
 
 def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
@@ -132,17 +132,17 @@ def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
 def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
     assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
-    assert re.search(r"^mifa & -- &", as_latex(found), re.MULTILINE)
+    assert re.search(r"^mifa & -- ", as_latex(found), re.MULTILINE)
     assert "3 failed runs" in as_markdown(found)
 
 
 def test_latex_table_uses_booktabs_with_complete_rows(tmp_path: Path) -> None:
     lines = re.search(r"\\begin{tabular}.*\\end{tabular}", as_latex(compared(tmp_path, CLEAR)), re.S)[0].splitlines()
-    assert lines[0] == r"\begin{tabular}{@{}lcc}"
+    assert lines[0] == r"\begin{tabular}{@{}lc}"
     assert [lines[k] for k in (1, 3, -2, -1)] == [r"\toprule", r"\midrule", r"\bottomrule", r"\end{tabular}"]
     rows = [lines[2], *lines[4:-2]]
     assert len(rows) == 4
-    assert all(row.endswith(r" \\") and len(re.findall(r"(?<!\\)&", row)) == 2 for row in rows)
+    assert all(row.endswith(r" \\") and len(re.findall(r"(?<!\\)&", row)) == 1 for row in rows)
     assert all("_" not in row.replace(r"\_", "") for row in rows)
 
 

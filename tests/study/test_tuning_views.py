@@ -61,7 +61,7 @@ def find_told(text):
 @pytest.mark.parametrize("view", VIEWS)
 def test_tuned_table_has_the_chosen_values_and_verdicts(tuned, view):
     text = tuned[1][view]
-    assert text.count(" open, at the edge of client.lr") == 2
+    assert text.count(" open, at the edge of client.lr") == (4 if view == "table.tex" else 2)
     assert "client.lr=0.01" in text
     assert "told" in find_told(text)
     assert "plain" not in find_told(text)

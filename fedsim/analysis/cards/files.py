@@ -53,7 +53,7 @@ def write_paper_reproduction_files(result: PaperReproductionResult) -> None:
     notes = list_caveats(result.results, *result.card.shown_columns, GENERAL)
     if paper := stack_for_paper(result.summary_tables):
         paper[0] = replace(paper[0], notes=notes, appendix=build_choices_table(result.results))
-    write_outputs(folder, {JSON_FILE: content, TEX_FILE: render_latex(*paper)})
+    write_outputs(folder, {JSON_FILE: content, TEX_FILE: render_latex(*paper, caption=True)})
     tables = [replace(result.provenance_table, notes=list_caveats(result.results, GENERAL)), *result.tables]
     command = f"<pre>fedsim reproduce {escape(result.name)}{' --quick' if result.quick else ''}</pre>"
     sections = [*map(HtmlReportSection.from_table, tables), *write_tuning_report(folder, result.comparisons)]

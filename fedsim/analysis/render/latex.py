@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from itertools import accumulate
 from textwrap import fill
 
@@ -47,16 +48,21 @@ def escape_latex(text: str) -> str:
 def render_latex(*tables: Table, caption: bool = False) -> str:
     """Return a `tabular` for each table, after comments that give the facts for a caption.
 
-    With `caption`, the first table's title and notes are also typeset below the last. They are no numbered caption,
+    With `caption`, the first table's title and notes are typeset below the last. They are no numbered caption,
     because the document that inputs the file may have its own, and may have no float.
     """
-    parts = ["\n".join(_write_table(table)) for table in tables]
+    parts = ["\n".join(_write_table(replace(table, notes=()) if caption else table)) for table in tables]
     text = parts[0] if len(parts) == 1 else "\\par\\medskip\n".join(f"\\noindent\n{part}" for part in parts)
     return text + _write_caption(tables[0]) if caption and tables else text
 
 
 def _write_caption(table: Table) -> str:
-    notes = (note if note.endswith(".") else f"{note}." for note in (table.title, *table.notes) if note)
+    texts = [table.title, *table.notes]
+    if (tuned := table.appendix) is not None:
+        # Of the table of tuning, the columns after the runs and the chosen values limit a verdict.
+        limits = "; ".join(f"{row[0]}: {', '.join(dict.fromkeys(map(str, row[3:])))}" for row in tuned.rows)
+        texts += [tuned.title, f"{' and '.join(tuned.header[3:]).capitalize()} of {limits}"]
+    notes = (text if text.endswith(".") else f"{text}." for text in texts if text)
     # A backtick would become an opening quotation mark.
     sentences = [escape_latex(note.replace("`", "")) for note in notes]
     # pdflatex stops at a character that it does not know. A document that can print the rows knows theirs.

@@ -71,6 +71,11 @@ def _variance_estimate(results: Results, label: str, metric: str) -> Iterator[st
             yield f"the estimate of the variance assumes {assumed}"
 
 
+def _unequal_rates(results: Results, label: str, metric: str) -> Iterator[str]:
+    if metric != GENERAL and results.runs.is_variance_at_unequal_rates(metric):
+        yield "the variance is not ranked, because it grows with the learning rates, and the methods' rates differ"
+
+
 def _marked_probe(results: Results, label: str, metric: str) -> Iterator[str]:
     for run in results.drawn[label].values() if get_probed_rule(metric) else ():
         if reason := results.runs.find_doubts(metric).get(run.row.run):
@@ -281,6 +286,7 @@ CAVEATS = (
     _bias_of_weights,
     _zero_spectral_gap,
     _variance_estimate,
+    _unequal_rates,
     _marked_probe,
     _missing_probe,
     _empty_model,

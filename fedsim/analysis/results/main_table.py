@@ -19,6 +19,7 @@ from fedsim.analysis.results.measures import DIVERGED, UNREACHED, Measure, Sampl
 from fedsim.analysis.results.paired_statistics import (
     ADVICE,
     CONFIDENCE_LEVEL,
+    UNBEATEN,
     Paired,
     PairedRounds,
     compute_t_confidence_interval,
@@ -66,21 +67,28 @@ class TableOptions:
     better: str | None = None
     percent: bool = False
     digits: int | None = None
-    bold: bool = True
+    bold: bool | str = True
     marks: bool = True
     rank: bool = False
+    caption: bool = False
 
     def __post_init__(self) -> None:
         if self.spread not in get_args(Spread):
             raise ScenarioError(f"--spread: must be sd, ci or none, got {self.spread!r}")
         if self.better not in (None, "higher", "lower"):
             raise ScenarioError(f"--better: must be higher or lower, got {self.better!r}")
+        if isinstance(self.bold, str) and self.bold != "unbeaten":
+            raise ScenarioError(f'bold: must be True, False or "unbeaten", got {self.bold!r}')
         if self.last < 1:
             raise ScenarioError(f"--last: must be at least 1, got {self.last}")
         if self.digits is not None and not 0 <= self.digits <= MAX_DIGITS:
             raise ScenarioError(f"--digits: must be between 0 and {MAX_DIGITS}, got {self.digits}")
         if self.target is not None and (self.at is not None or self.last > 1):
             raise ScenarioError("--target: counts rounds, so --at and --last do not apply; remove them")
+
+    def is_bold(self, cell: Cell) -> bool:
+        """Return whether a cell's mean is printed in bold."""
+        return cell.is_unbeaten if self.bold == "unbeaten" else bool(self.bold and cell.is_best)
 
 
 @dataclass
@@ -91,6 +99,7 @@ class Cell:
     mean: float = nan
     spread: float = nan
     is_best: bool = False
+    is_unbeaten: bool = False
     is_worse: bool = False
     p_value: float = nan
     p_holm: float = nan
@@ -373,6 +382,8 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
         needs_direction = is_estimate(measure.runs.define(measure.metric)) or measure.runs.find_doubts(measure.metric)
         if baseline in comparable and (measure.better or not needs_direction):
             _test_against(baseline, comparable, measure)
+        if table.options.bold == "unbeaten" and not measure.runs.find_doubts(measure.metric):
+            _mark_unbeaten(baseline, comparable, measure.better)
     unequal = {key for runs in members.values() for key in list_differing_keys(runs)} - {*keys}
     if unequal := {key for key in unequal if key.partition(".")[0] in _SHARED_SECTIONS}:
         table.notes.append(f"The compared runs differ in {', '.join(sorted(unequal)[:8])}.")
@@ -434,6 +445,20 @@ def _test_against(baseline: str, cells: Mapping[str, Cell], measure: Measure) ->
             cell.speedup = cells[baseline].mean / cell.mean
 
 
+def _mark_unbeaten(baseline: str, cells: Mapping[str, Cell], better: str | None) -> None:
+    present = {name: cell for name, cell in cells.items() if cell.samples}
+    values = {name: {} if cell.share_lost else cell.values for name, cell in present.items()}
+    margins = {name: cell.margin or 0.0 for name, cell in present.items()}
+    num_seeds = max((len(cell.samples) for cell in present.values()), default=0)
+    unbeaten = Paired(values, baseline, margins=margins, better=better).find_unbeaten(better, num_seeds)
+    # Holm's correction decides a little more, and bold must not contradict its marks.
+    for name, cell in present.items():
+        if cell.is_decided and len(values[name]) == num_seeds:
+            unbeaten.discard(name if cell.is_worse else baseline)
+    for name in unbeaten:
+        cells[name].is_unbeaten = True
+
+
 def _name_cells_within_margin(table: MainTable) -> Iterator[str]:
     for row, cells in zip(table.rows, table.cells, strict=True):
         for column, cell in zip(table.columns, cells, strict=True):
@@ -453,8 +478,8 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     }
     statistic = f"mean{spread[options.spread]} over {seeds} seeds" if seeds > 1 else "one seed"
     table.notes.insert(0, f"{shown[0].upper()}{shown[1:]}: {statistic}.")
-    if options.bold and any(cell.is_best for cell in cells):
-        yield "Bold: the best mean."
+    if any(map(options.is_bold, cells)):
+        yield UNBEATEN if options.bold == "unbeaten" else "Bold: the best mean."
     if options.marks and any(cell.is_decided for cell in cells):
         relation = "better than" if all(c.measure.better or c.is_extra for c in table.columns) else "differs from"
         meanings = {False: f"*: {relation} {baseline}", True: f"{WORSE}: worse than {baseline}"}

@@ -24,6 +24,7 @@ ROUNDING = 1e-9
 """Differences whose spread is at most this share of their mean are equal except for rounding."""
 ADVICE = "a larger `tune.budget` may decide it"
 """What to do about a difference that only a tuning margin leaves undecided."""
+UNBEATEN = "Bold: no other method beats this one (paired t-test, Bonferroni's correction, beyond any tuning margin)."
 MAX_RUNS_FOR_EXACT_TEST = 40
 """The log-rank test enumerates all permutations for up to this many runs in both groups together."""
 
@@ -235,6 +236,23 @@ class Paired:
                 if sides == {"below" if better == "higher" else "above"}:
                     return label
         return None
+
+    def find_unbeaten(self, better: str | None, num_seeds: int) -> set[str]:
+        """Return the labels that no other beats, with intervals that are simultaneous over a label's rivals.
+
+        One that lacks a seed is never among them, and beats none. If nothing can be decided, the set is empty.
+        """
+        whole = {label: own for label, own in self.values.items() if self.intervals[label].count >= num_seeds}
+        if better is None or num_seeds < 2 or len(self.values) < 2:
+            return set()
+        level = 1 - (1 - CONFIDENCE_LEVEL) / (len(self.values) - 1)
+        ahead = "above" if better == "higher" else "below"
+        unbeaten = set()
+        for label in whole:
+            rivals = replace(self, values=whole, baseline=label, level=level).differences.values()
+            if all(rival.sign_if_significant != ahead for rival in rivals):
+                unbeaten.add(label)
+        return unbeaten
 
     def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
         own, baseline = ([self.values[name][seed] for seed in seeds] for name in (label, self.baseline))

@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.analysis.results.methods import Preparation, TuningMargin
+from fedsim.analysis.results.search_maps import TUNING_KEY
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.run_folder.discovery import PLAN_FILE, REPLACED_KEY, read_replaced_runs
+from fedsim.run_folder.state import read_json
 from fedsim.store.database import Store
 from fedsim.store.plans import read_plan_text
 from fedsim.system.files import atomic_write
@@ -113,4 +115,6 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
     plan = {KEY: PLAN_FORMAT.version, "runs": runs, "preparations": [*preparations.values()]}
     if replaced := read_replaced_runs(study):
         plan[REPLACED_KEY] = sorted(replaced)
+    if board := read_json(study / PLAN_FILE).get(TUNING_KEY):
+        plan[TUNING_KEY] = board
     atomic_write(study / PLAN_FILE, json.dumps(plan, indent=1).encode())

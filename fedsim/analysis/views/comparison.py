@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fedsim.analysis.results.confidence_bands import ConfidenceBand, choose_band
+from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import (
     ANSWER_COLUMNS,
@@ -21,6 +21,7 @@ from fedsim.analysis.results.facts import (
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
+    UNBEATEN,
     Paired,
     PairedDifference,
     compute_median_rounds_to_target,
@@ -205,13 +206,13 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
     for measure in comparison._main_first:
         unit = format_unit(measure.metric, measure.declaration)
-        best = find_significantly_best_strategy(comparison, measure)
+        unbeaten = find_unbeaten_strategies(comparison, measure)
         summaries = comparison.summaries[measure.name].items()
-        cells = [replace(format_cell(own.interval, measure.metric), bold=label == best) for label, own in summaries]
+        cells = [replace(format_cell(own.interval, measure.metric), bold=label in unbeaten) for label, own in summaries]
         heading = f"{measure.title} ({unit})" if unit else measure.title
         heading += note_training_examples(measure.metric, results.runs.runs)
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
-    if (target := comparison.target) is not None:
+    if (target := comparison.requested_target) is not None:
         heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
     # For a reader, the sampling variance stays beside the bias.
@@ -224,11 +225,25 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     title += f"; {len(comparison.failed)} failed runs are excluded." if comparison.failed else "."
     metrics = [measure.metric for measure in comparison.measures]
     notes = (
-        f"Bold: better than every other strategy by the paired t-test over seeds at {1 - CONFIDENCE_LEVEL:.0%}.",
+        UNBEATEN,
+        *_state_main_verdict(comparison),
         *(f"Sampling variance: {results.describe_mean(name)}." for name in metrics if results.describe_averaging(name)),
         *list_caveats({"": results}, *metrics, GENERAL),
     )
     return Table(title, header, tuple(zip(*body, strict=True)), notes, appendix=build_choices_table({"": results}))
+
+
+def _state_main_verdict(comparison: ComparisonStatistics) -> list[str]:
+    main = comparison._main
+    if main is None or not (verdict := state_verdict(comparison, main)):
+        return []
+    return [f"By {main.title}: {verdict[0].lower()}{verdict[1:]}"]
+
+
+def list_bold(comparison: ComparisonStatistics) -> dict[str, list[bool]]:
+    """Return the columns of table.csv that say which means the paper's table has in bold."""
+    unbeaten = {measure.name: find_unbeaten_strategies(comparison, measure) for measure in comparison.measures}
+    return {f"{name}_unbeaten": [label in own for label in comparison.labels] for name, own in unbeaten.items()}
 
 
 def build_paper_frame(comparison: ComparisonStatistics) -> pd.DataFrame:
@@ -251,12 +266,23 @@ def find_significantly_best_strategy(comparison: ComparisonStatistics, measure: 
     Strategies without a finished run are ignored. The result is None if neither high nor low values are better,
     and for epsilons with different neighbors or deltas.
     """
-    if measure.name.startswith("dp_epsilon"):
-        sections = [run.get_summary_section("privacy") for run in comparison._results.runs.runs]
-        if len({(privacy.get("neighbors"), privacy.get("delta")) for privacy in sections if privacy}) > 1:
-            return None
+    if _are_epsilons_unlike(comparison, measure):
+        return None
     paired = pair_with_margins(comparison, measure)
     return replace(paired, level=CONFIDENCE_LEVEL).find_winner(measure.better_direction)
+
+
+def find_unbeaten_strategies(comparison: ComparisonStatistics, measure: ComparisonMetric) -> set[str]:
+    """Return the strategies that no other beats, or none if the metric ranks none."""
+    if _are_epsilons_unlike(comparison, measure) or comparison._results.runs.find_doubts(measure.metric):
+        return set()
+    return pair_with_margins(comparison, measure).find_unbeaten(measure.better_direction, len(comparison.seeds))
+
+
+def _are_epsilons_unlike(comparison: ComparisonStatistics, measure: ComparisonMetric) -> bool:
+    sections = (run.get_summary_section("privacy") for run in comparison._results.runs.runs)
+    units = {(privacy.get("neighbors"), privacy.get("delta")) for privacy in sections if privacy}
+    return measure.name.startswith("dp_epsilon") and len(units) > 1
 
 
 def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellText]:
@@ -282,7 +308,8 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
         scores.insert(0, comparison._main.name)
     has_estimate = SAMPLING_VARIANCE in measures and results.describe_averaging(SAMPLING_VARIANCE)
     variances = [SAMPLING_VARIANCE, "objective_tv"] if has_estimate else ["update_variance"]
-    band = choose_band(len(comparison.seeds))
+    # The same kind as in the tables.
+    band = "ci"
     plots = []
     for metric in (
         measures[name].metric for name in dict.fromkeys((*scores, *variances, "probe_variance")) if name in measures

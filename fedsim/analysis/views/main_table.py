@@ -57,7 +57,7 @@ def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
         spread=digits.format(cell.spread) if isfinite(cell.spread) else "",
         mark=mark,
         note=note,
-        bold=table.options.bold and cell.is_best,
+        bold=table.options.is_bold(cell),
     )
 
 
@@ -90,7 +90,7 @@ def tabulate(table: MainTable) -> Table:
 
 def _list_statistics(table: MainTable, *, with_marks: bool) -> Iterator[tuple[tuple[str, ...], list[Any]]]:
     """Yield ((column values..., metric, statistic), a value for each row), unrounded."""
-    marks = {}
+    marks: dict[tuple[str, ...], list[Any]] = {}
     for index, column in enumerate(table.columns):
         cells = [row[index] for row in table.cells]
         measure = column.measure
@@ -111,6 +111,8 @@ def _list_statistics(table: MainTable, *, with_marks: bool) -> Iterator[tuple[tu
             yield (*column.place, name, statistic), values
         for mark in sorted({mark for cell in cells for mark in cell.marks}):
             marks[*column.place, name, mark] = [cell.marks.get(mark, "") for cell in cells]
+        if table.options.bold == "unbeaten" and not column.is_extra:
+            marks[*column.place, name, "unbeaten"] = [cell.is_unbeaten for cell in cells]
         if table.options.rank and index + 1 == table.rank_position:
             yield (*[""] * len(table.column_keys), "rank", "mean"), table.mean_ranks
     # They come last, where they move no other column.

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
-import numpy as np
-
-from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import UNKNOWN, Settings, describe_margin
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Method, Preparation, add_setting
-from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult, describe_outcome
+from fedsim.analysis.tuning import GridSearchResults, describe_outcome
 from fedsim.analysis.views.chart import Tile, TileMap, label_positions
-from fedsim.analysis.views.table import Table, format_hyperparameter_value
-from fedsim.metrics.registry import higher_is_better
+from fedsim.analysis.views.search_map import map_search
+from fedsim.analysis.views.table import Table
 
 
 def _list_prepared_methods(settings: Settings) -> dict[str, Method]:
@@ -69,34 +64,17 @@ def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:
 
 def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
     """Return a method's validation scores against its rates."""
-    ranked = tuning.rank_trials(label)
-    metric = tuning.metric
-    keys = sorted(ranked[0].values, key=lambda key: (key != "client.lr", key != "strategy.server_lr"))[:2]
-    ticks = [_list_ticks([trial.values[key] for trial in ranked]) for key in keys]
-    cells: dict[tuple[int, ...], TuningCandidateResult] = {}
-    for trial in ranked:
-        place = [values.index(trial.values[key]) for key, values in zip(keys, ticks, strict=True)]
-        cells.setdefault((*place, 0)[:2], trial)
-    # Ranks, because one collapsed trial would otherwise give all good ones the same color.
-    sign = 1 if higher_is_better(metric) else -1
-    order = np.unique([sign * trial.mean for trial in cells.values() if trial.has_score])
+    search = map_search(name, tuning, label)
     tiles = {}
-    for (x, y), trial in cells.items():
-        tiles[x, y] = Tile(None, text="×")
-        if trial.has_score:
-            depth = float(1 + np.searchsorted(order, sign * trial.mean)) / len(order)
-            text = choose_digits(trial.mean, metric).format(trial.mean)
-            tiles[x, y] = Tile(0, 0.08 + 0.92 * depth, text, is_framed=trial is ranked[0])
-    texts = [[f"{v:.3g}" if type(v) is float else format_hyperparameter_value(v) for v in values] for values in ticks]
-    axes = [*map(label_positions, keys, texts), label_positions("", [])]
+    for cell in search.cells:
+        tiles[cell.x, cell.y] = Tile(None, text="×")
+        if cell.score:
+            tiles[cell.x, cell.y] = Tile(0, 0.08 + 0.92 * cell.strength, cell.score, is_framed=cell.is_leader)
+    x = label_positions(search.x.name, search.x.ticks)
+    y = label_positions(search.y.name, search.y.ticks if search.y.name else [])
     notes = (
         f"score: {tuning.selection_metric_text}",
         "a stronger color is better; ×: diverged or failed; framed: chosen",
         "a cell shows its best trial's mean; seeds differ in difficulty, so the chosen cell need not have the best",
     )
-    return TileMap(f"{name}: {describe_outcome(tuning, label)}", axes[0], axes[1], tiles, notes)
-
-
-def _list_ticks(values: Sequence[Any]) -> list[Any]:
-    distinct = [value for index, value in enumerate(values) if value not in values[:index]]
-    return sorted(distinct) if all(isinstance(value, int | float) for value in distinct) else sorted(distinct, key=str)
+    return TileMap(f"{name}: {describe_outcome(tuning, label)}", x, y, tiles, notes)

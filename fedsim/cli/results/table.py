@@ -45,10 +45,14 @@ def table(
     ] = False,
     digits: Annotated[int | None, typer.Option(metavar="N", help="The number of decimals.")] = None,
     bold: Annotated[bool, typer.Option("--bold/--no-bold", help="Print the best mean in bold.")] = True,
+    unbeaten: Annotated[
+        bool, typer.Option("--unbeaten", help="Print in bold each mean that no other method beats, not only the best.")
+    ] = False,
     marks: Annotated[
         bool, typer.Option("--marks/--no-marks", help="Mark significant paired differences to the baseline.")
     ] = True,
     rank: Annotated[bool, typer.Option("--rank", help="Add each row's mean rank over the columns.")] = False,
+    caption: Annotated[bool, typer.Option("--caption", help="In LaTeX, typeset the notes below the table.")] = False,
     format: Annotated[
         str | None, typer.Option(help="latex, markdown, csv or text; default from the extension of --out.")
     ] = None,
@@ -80,7 +84,8 @@ def table(
         where=parse_where_options(where),
         percent=percent,
         digits=digits,
-        bold=bold,
+        bold="unbeaten" if bold and unbeaten else bold,
+        caption=caption,
         marks=marks,
         rank=rank,
         format=choose_format(format, out),

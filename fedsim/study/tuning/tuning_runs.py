@@ -26,6 +26,7 @@ from fedsim.study.tuning.planning import TuningCandidate, TuningGrid
 from fedsim.study.tuning.searches.space import CHANCE, Point, Scale
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
+OnBatch = Callable[[Sequence[tuple[Point, PlannedRun]]], None]
 
 
 @dataclass
@@ -105,7 +106,7 @@ class TuningProgress:
         """Return the next runs of all methods, ordered by seed."""
         if not self.trials:
             return self.grid.plan_first_batch()
-        self._preload_curves()
+        self.preload_curves()
         batch = []
         for label in self.grid.searches:
             if label not in self.unfinished:
@@ -114,7 +115,8 @@ class TuningProgress:
                     batch += [(point, run) for run in self.grid.plan_trial(label, point, len(scores.get(point, ())))]
         return sorted(batch, key=lambda pair: pair[1].scenario.seed)
 
-    def _preload_curves(self) -> None:
+    def preload_curves(self) -> None:
+        """Read the curves of all trials at once."""
         # Recorded trials carry their curves, and may have no ID.
         stored = [trial for trial in self.trials if trial.has_finished and trial.outcome.curves is None]
         _load_curves(stored, self.metric)
@@ -250,7 +252,7 @@ def _list_rising_rates(chosen: Mapping[str, TuningCandidate]) -> Iterator[str]:
             yield f"The tuned values of {label} do not suit `{'.'.join(path)}`: {text}."
 
 
-def run_searches(settings: Sequence[TuningProgress], execute: Execute) -> None:
+def run_searches(settings: Sequence[TuningProgress], execute: Execute, on_batch: OnBatch | None = None) -> None:
     """Advance all searches together until they end, so that each batch has work for many cores.
 
     Raises
@@ -259,6 +261,8 @@ def run_searches(settings: Sequence[TuningProgress], execute: Execute) -> None:
     """
     while batch := [(progress, *planned) for progress in settings for planned in progress.plan_batch()]:
         runs = [run for _, _, run in batch]
+        if on_batch is not None:
+            on_batch([(point, run) for _, point, run in batch])
         outcomes = execute(runs)
         raise_if_interrupted(runs, outcomes)
         is_first = not any(progress.trials for progress in settings)
