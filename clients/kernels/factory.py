@@ -22,6 +22,7 @@ from fedsim.clients.kernels.convnets.convolution import (
 )
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import create_example_source
+from fedsim.clients.kernels.fast_dropout import gains_from_fast_dropout
 from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_convolution_kernel, choose_kernel
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
@@ -86,7 +87,7 @@ class KernelFactory:
                 self.config, self.module, self.data, self.work, choice, lambda: self._read_trial_batch()[0]
             )
         if self.features is None:
-            return self._add_text_plan(choice)
+            return self._add_fast_dropout(self._add_text_plan(choice))
         kernel = "sequential" if choice.tuning is None else choice.kernel
         reason = f"{prod(self.features.backbone.feature_shape)} cached features of a frozen backbone per example"
         return KernelChoice(kernel, 1, reason, choice.uses_backward, tuning=choice.tuning)
@@ -97,6 +98,22 @@ class KernelFactory:
             return choice
         uses_backward = choice.uses_backward or plan.uses_backward
         return replace(choice, reason=plan.describe(), text=plan, uses_backward=uses_backward)
+
+    def _add_fast_dropout(self, choice: KernelChoice) -> KernelChoice:
+        runs_module = choice.kernel in ("sequential", "tuned_sequential") and choice.text is None
+        may_draw = self.module_check is not None and self.module_check.kernel == "sequential"
+        # A trial would cost training steps of a pretrained model.
+        is_tried = self.config.training_kernel_name != "sequential"
+        rules = self.work.rules
+        if not (rules.draws_fast_masks and self.device.type == "cpu" and runs_module and may_draw and is_tried):
+            return choice
+        x, y = self._read_trial_batch()
+        size = self.work.batch_size
+        if not gains_from_fast_dropout(
+            self.module, self.loss, x, y, size, uses_backward=choice.uses_backward, rules=rules
+        ):
+            return choice
+        return replace(choice, reason=f"{choice.reason}; fast dropout", has_fast_dropout=True)
 
     def _choose_for_whole_model(self) -> KernelChoice:
         targets = TargetSpec.from_data(self.data)
@@ -214,6 +231,8 @@ class KernelFactory:
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
             options["uses_backward"] = choice.uses_backward
+            if choice.has_fast_dropout:
+                options["has_fast_dropout"] = True
             if choice.text is not None and choice.text.obstacle is None:
                 options["text"] = TextParts(module, find_input_fields(data), self.loss, choice.text)
             whole = kind(module, self.loss, *common, **options, hook_runner=runner)

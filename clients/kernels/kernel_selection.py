@@ -59,6 +59,7 @@ class KernelChoice:
     native : the model's program, for the `native` kernel.
     is_small : whether the `native` kernel trains a small model, for which a call costs more than a client's steps.
     text : what the `sequential` kernel may skip for a pretrained text model.
+    has_fast_dropout : whether a sequential kernel draws large dropout masks with the fast generator.
     """
 
     kernel: str
@@ -72,6 +73,7 @@ class KernelChoice:
     native: NativePlan | None = None
     is_small: bool = False
     text: TextPlan | None = None
+    has_fast_dropout: bool = False
 
     @property
     def prefers_groups(self) -> bool:

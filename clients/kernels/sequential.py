@@ -23,6 +23,7 @@ from fedsim.clients.kernels.data_loading import (
     copy_to_tensor,
     create_example_source,
 )
+from fedsim.clients.kernels.fast_dropout import FastDropout
 from fedsim.clients.kernels.gradient_accumulation import accumulate_gradients, compute_model_output
 from fedsim.clients.kernels.heavy_ball import can_take_heavy_ball_step, take_heavy_ball_step
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
@@ -71,6 +72,7 @@ class SequentialKernel:
         and hooks that edit `.grad` need this.
     hook_runner : runs `TrainingAdjustments.step_hooks`.
     text : runs a text model's batches in parts. Hooks that change the loss or the gradient still get whole batches.
+    has_fast_dropout : draw large masks with the fast generator, also in hooks.
     """
 
     name = "sequential"
@@ -91,7 +93,9 @@ class SequentialKernel:
         uses_backward: bool = False,
         hook_runner: StepHookRunner | None = None,
         text: TextParts | None = None,
+        has_fast_dropout: bool = False,
     ) -> None:
+        self._dropout = FastDropout if has_fast_dropout else nullcontext
         self._text = text
         self._hook_runner = hook_runner
         self._module = module.to(device)
@@ -171,7 +175,8 @@ class SequentialKernel:
                     stacked = replace(
                         stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor)
                     )
-                losses[row] = self._train_client(stacked, clients, batches, row, update, adjustments.on_step, hooks)
+                with self._dropout():
+                    losses[row] = self._train_client(stacked, clients, batches, row, update, adjustments.on_step, hooks)
                 with torch.no_grad():
                     for weight, start, delta in zip(
                         self._weights, starts, self._split_into_parameter_tensors(deltas[row]), strict=True

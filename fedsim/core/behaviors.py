@@ -310,6 +310,9 @@ class Behaviors:
     recomputes_with_same_masks: bool = corrected_in(
         "0.11", "A text model whose config.json turns on `gradient_checkpointing` is differentiated with its own masks."
     )
+    draws_fast_masks: bool = since(
+        "0.11", "A model that only PyTorch's modules can train draws its large dropout masks with a faster generator."
+    )
     has_one_node_on_one_gpu: bool = since("0.8", "On one GPU, the default of `engine.nodes` is 1 instead of 4.")
     leaves_r2_undefined: bool = corrected_in("0.11", "R² is undefined for a single test example, instead of 0.")
     restores_moved_weights: bool = corrected_in(

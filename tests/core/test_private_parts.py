@@ -157,6 +157,20 @@ def test_the_compilers_switches():
     assert torch._C._jit_set_profiling_mode(before) is False
 
 
+def test_a_tensor_under_vmap_is_told_from_a_plain_one():
+    found = []
+    torch.vmap(lambda x: found.append(torch_private.is_transformed(x)) or x)(torch.ones(2))
+    assert (found, torch_private.is_transformed(torch.ones(2))) == ([True], False)
+
+
+def test_mkl_keeps_its_branch_once_it_has_computed():
+    torch.ones(64, 64) @ torch.ones(64, 64)
+    before = torch_private.read_mkl_branch()
+    torch_private.set_mkl_branch(3 if before == 2 else 2)
+    assert torch_private.read_mkl_branch() == before
+    assert (torch_private.read_widest_mkl_branch() is not None) == torch.backends.mkl.is_available()
+
+
 def test_mkl_tells_its_branch():
     assert (torch_private.read_mkl_branch() is not None) == torch.backends.mkl.is_available()
 

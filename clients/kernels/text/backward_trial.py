@@ -18,9 +18,9 @@ def can_train_in_parts(module: nn.Module, text: TextParts, x: Tensor, y: Tensor)
     weights = list_trainable_parameters(module)
     with suppress(Exception):
         for part in text.split(x, y, max_tokens=x.numel()):
-            with _Draws() as forward:
+            with RandomDraws() as forward:
                 output = text.run_fast(part)
-            with _Draws() as backward:
+            with RandomDraws() as backward:
                 text.differentiate(part, output.float().mean(), weights)
             if _take_gradients(module) or not backward.draws <= forward.draws:
                 return False
@@ -49,7 +49,7 @@ def _take_gradients(module: nn.Module) -> bool:
     return were_set
 
 
-class _Draws(torch_private.TorchDispatchMode):
+class RandomDraws(torch_private.TorchDispatchMode):
     """Records each operation that uses the CPU's generator, with the generator's state before it."""
 
     def __init__(self) -> None:

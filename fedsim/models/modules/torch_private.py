@@ -133,6 +133,11 @@ def compute_gradients(loss: Tensor, weights: Sequence[Tensor]) -> Sequence[Tenso
     )
 
 
+def is_transformed(x: Tensor) -> bool:
+    """Return whether a tensor stands for another inside `vmap` or a similar transform of `torch.func`."""
+    return bool(torch._C._functorch.is_functorch_wrapped_tensor(x))
+
+
 def apply_onednn_linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Return `linear(x, weight, bias)` for float32 on a CPU, without autograd."""
     # The public way to oneDNN, `to_mkldnn`, copies the inputs and outputs, which takes a quarter longer.
