@@ -156,6 +156,14 @@ def test_irregular_sessions_are_doubted_only_in_a_wrong_unit(mean_pause_s, facto
     assert ("duration_unit" in caplog.text) == is_doubted
 
 
+@pytest.mark.parametrize(("step_s", "length", "is_doubted"), [(HOUR, 200, True), (60, 30, True), (60, 200, False)])
+def test_sessions_that_are_shorter_than_the_precision_of_the_times_are_doubted(step_s, length, is_doubted, caplog):
+    starts = step_s * np.cumsum([1, 7, 2, 11, 3] * 3)
+    pd.DataFrame({"device": 0, "start": starts, "duration": length}).to_csv("log.csv", index=False)
+    replay()
+    assert ("duration_unit" in caplog.text) == is_doubted
+
+
 def test_seconds_beside_times_in_milliseconds_are_doubted(caplog):
     Path("log.csv").write_text("device,start,duration\n" + "".join(f"0,{k * 14_400_000},7200\n" for k in range(5)))
     replay(time_unit="ms")

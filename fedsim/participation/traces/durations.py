@@ -27,6 +27,9 @@ from fedsim.tabular.durations import (
 
 _SAMPLE_ROWS = 100_000
 _MIN_PAUSES = 3
+_MIN_STARTS_AS_EVIDENCE = 10
+_SHORTEST_SESSIONS_S = {"h": 600, "min": 60}
+"""A log whose times are whole hours, or whole minutes, hardly records shorter sessions."""
 
 
 @dataclass(frozen=True)
@@ -132,7 +135,7 @@ def list_duration_doubts(durations: Durations, devices: Ids, start: Vector, *, h
 
 
 def _describe_implausible_lengths(devices: Ids, start: Vector, seconds: Vector) -> str | None:
-    """Compare the sessions with the times from their starts to their devices' next starts."""
+    """Compare the sessions with the precision of the times, and with the time to each device's next start."""
     is_sampled = devices % (1 + len(devices) // _SAMPLE_ROWS) == 0
     rows = np.flatnonzero(is_sampled & (seconds > 0) & ~np.isnan(start))
     if not len(rows):
@@ -140,6 +143,10 @@ def _describe_implausible_lengths(devices: Ids, start: Vector, seconds: Vector) 
     rows = rows[np.lexsort((start[rows], devices[rows]))]
     median_s = float(np.median(seconds[rows]))
     lasts = f"the median session lasts {format_duration(median_s)}"
+    if len(np.unique(start[rows])) >= _MIN_STARTS_AS_EVIDENCE:
+        for unit, shortest_s in _SHORTEST_SESSIONS_S.items():
+            if median_s < shortest_s and not (start[rows] % UNIT_S[unit]).any():
+                return f"{lasts}, although the log's times are whole {UNIT_NAMES[unit]}"
     steps_s = np.diff(start[rows])
     has_next = (np.diff(devices[rows]) == 0) & (steps_s > 0)
     if has_next.sum() < _MIN_PAUSES:
