@@ -26,6 +26,7 @@ from fedsim.analysis.views.chart import Chart, name_methods
 from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details, select_main_panels
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
+from fedsim.metrics.passwords import hide_nested_passwords
 from fedsim.system.terminal import escape_control_characters
 from fedsim.system.versions import read_package_versions
 
@@ -148,7 +149,7 @@ class Comparison(ComparisonStatistics):
             strategy: dict[str, Any] = {
                 "label": label,
                 **({"mark": self.difference_notes[label]} if label in self.difference_notes else {}),
-                "options": serialize_config_value(rule),
+                "options": hide_nested_passwords(serialize_config_value(rule)),
                 "measures": measures,
                 "runs": runs,
             }
@@ -157,6 +158,9 @@ class Comparison(ComparisonStatistics):
                 strategy["rounds_to_target"] = [
                     asdict(run) | {"apart": run.evaluation_interval} for run in self.rounds_to_target[label]
                 ]
+                for seed, rounds in zip(self.seeds, strategy["rounds_to_target"], strict=True):
+                    if self._lacks_target_metric(label, seed):
+                        rounds["measured"] = False
             strategies.append(strategy)
         header = {
             "name": self.name,

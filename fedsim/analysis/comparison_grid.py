@@ -119,7 +119,7 @@ class ComparisonGrid:
     @cached_property
     def _main_table(self) -> MainTable:
         last = next(iter(self.comparisons.values())).last
-        options = TableOptions(metrics=[self._metric], last=last, percent=is_fraction(self._metric, [2.0]))
+        options = TableOptions(metrics=[self._metric], last=last, percent=is_fraction(self._runs, self._metric, [2.0]))
         return build_table(self._runs, replace(options, bold="unbeaten", caption=True))
 
     @property

@@ -181,7 +181,7 @@ class Explanation:
         return "", lead
 
     def _tabulate(self) -> Table:
-        metric = self.measure.metric
+        metric = self.measure.declaration or self.measure.metric
         means = map(self._average_actual, self._scores)
         columns = {"": [*self._scores], ACTUAL: [choose_digits(mean, metric).format(mean) for mean in means]}
         for cause in self._causes:
@@ -202,7 +202,7 @@ class Explanation:
         for method in self._scores:
             cause, lead = self._find_larger(method)
             if cause:
-                amount = format_difference_with_interval(lead, self.measure.metric)
+                amount = format_difference_with_interval(lead, self.measure.declaration or self.measure.metric)
                 yield f"{method}: the larger cost is {cause}, by {amount}."
             else:
                 undecided.append(method)

@@ -33,7 +33,6 @@ from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.passwords import hide_passwords
-from fedsim.metrics.registry import get_display_name
 from fedsim.store.database import RunRow, Store
 
 TWO_PANEL_WIDTH = 10.8
@@ -90,7 +89,11 @@ class Report:
                     base, _, number = name.partition(".")
                     label = f"cluster {number}" if len(self.results.groups) == 1 else f"{group}, cluster {number}"
                     curves.setdefault(base, {})[label] = compute_confidence_band([series], max_points=400)
-        return [MetricSubplot(get_display_name(base), series, f"{base}.0") for base, series in sorted(curves.items())]
+        catalog = self.results.runs.catalog
+        return [
+            MetricSubplot(catalog.get_title(base), series, f"{base}.0", catalog=catalog)
+            for base, series in sorted(curves.items())
+        ]
 
     @cached_property
     def settings_table(self) -> Table:
@@ -131,7 +134,7 @@ class Report:
             for metric, title in self.reported_metrics:
                 if curve := results.read_curve(results.runs.runs[0], metric):
                     value = reduce_curve(curve, results.runs.define(metric).over_rounds)
-                    only.append((title, choose_digits(value, metric).format(value)))
+                    only.append((title, choose_digits(value, results.runs.catalog.define(metric)).format(value)))
             return [Table("Results", ("", "last or mean value"), tuple(only)), *build_client_tables(results)]
         metrics = [*dict(self.reported_metrics)]
         shown = ("seeds", "difference", "pairs", "p", "p (Holm)")

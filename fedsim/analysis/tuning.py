@@ -24,7 +24,9 @@ from fedsim.analysis.views.table import (
     format_settings,
 )
 from fedsim.core import Strategy
-from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_display_name, higher_is_better
+from fedsim.metrics.catalog import MetricCatalog, get_process_catalog
+from fedsim.metrics.metric import Metric
+from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_display_name
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -128,6 +130,16 @@ class GridSearchResults:
     untried: Mapping[str, tuple[Mapping[str, float], ...]] = field(default_factory=dict)
     margins: Mapping[str, float | None] = field(default_factory=dict)
     _names: Mapping[str, str] | None = field(default=None, kw_only=True, compare=False)
+    _catalogs: Mapping[str, MetricCatalog] | None = field(default=None, kw_only=True, compare=False, repr=False)
+
+    def _define(self, label: str | None = None) -> Metric:
+        """Return the metric that scored a method, or else `metric`, as the trials declared it."""
+        catalogs = self._catalogs or {}
+        name = self.metric if label is None else self._get_metric(label)
+        return (catalogs.get(label or "") or next(iter(catalogs.values()), get_process_catalog())).define(name)
+
+    def _get_title(self, label: str | None = None) -> str:
+        return get_display_name(self.metric if label is None else self._get_metric(label), self._define(label))
 
     def _get_name(self, label: str) -> str:
         return (self._names or {}).get(label, label)
@@ -144,10 +156,10 @@ class GridSearchResults:
         rows = []
         for label, best in self.best_settings_by_method.items():
             count = sum(len(point.results) for point in self.grid_points if point.label == label)
-            score = _describe_trial(best, self._get_metric(label))["score"]
+            score = _describe_trial(best, self._define(label))["score"]
             rows.append((self._get_name(label), str(count), score, best.settings_text, describe_outcome(self, label)))
         title = f"Tuned by {self.selection_metric_text}"
-        title += "".join(f"; {self._get_name(one)} by {get_display_name(own)}" for one, own in self.metrics.items())
+        title += "".join(f"; {self._get_name(one)} by {self._get_title(one)}" for one in self.metrics)
         return Table(title, ("", "trials", "score", "chosen", ""), tuple(rows), prose=2)
 
     def __repr__(self) -> str:
@@ -177,7 +189,7 @@ class GridSearchResults:
 
     def rank_trials(self, label: str) -> list[TuningCandidateResult]:
         """Return the settings that a method tried, the best first."""
-        sign = 1 if higher_is_better(self._get_metric(label)) else -1
+        sign = 1 if self._define(label).better == "higher" else -1
         points = [point for point in self.grid_points if point.label == label]
         points.sort(key=lambda point: rank_scores([sign * value for value in point.results]), reverse=True)
         return sorted(points, key=lambda point: point.values != self.choices.get(label))
@@ -240,7 +252,7 @@ class GridSearchResults:
 
     @property
     def _score_name(self) -> str:
-        name = get_display_name(self.metric)
+        name = self._get_title()
         return name if self.validation_fraction is None else name.replace("test ", "validation ")
 
     @property
@@ -255,9 +267,7 @@ class GridSearchResults:
             (
                 point.label,
                 *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
-                format_mean_with_interval(
-                    compute_t_confidence_interval(list(point.results)), self._get_metric(point.label)
-                )
+                format_mean_with_interval(compute_t_confidence_interval(list(point.results)), self._define(point.label))
                 if point.has_score
                 else "–",
                 self.describe_candidate_selection(point),
@@ -268,9 +278,9 @@ class GridSearchResults:
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
         end = build_final_values_caption(self.last, self.num_averaged)
         seeds = ", ".join(map(str, self.seeds))
-        direction = describe_if_higher_or_lower_is_better(self.metric)
+        direction = describe_if_higher_or_lower_is_better(self.metric, self._define())
         title = f"tuning: {self.selection_metric_text} ({end}{direction}; seeds {seeds})"
-        title += "".join(f"; {label} by {get_display_name(metric)}" for label, metric in self.metrics.items())
+        title += "".join(f"; {label} by {self._get_title(label)}" for label in self.metrics)
         return Table(title, ("", *keys, MEAN_HEADING, ""), tuple(rows), prose=1)
 
     @property
@@ -341,7 +351,7 @@ def describe_outcome(tuning: GridSearchResults, label: str) -> str:
     """Return a method's margin in words, or else its verdict."""
     if (margin := get_margin(tuning, label)) is None:
         return describe_verdict(tuning, label)
-    return f"margin {choose_digits(margin.value, margin.metric).format(margin.value)}"
+    return f"margin {choose_digits(margin.value, tuning._define(label)).format(margin.value)}"
 
 
 def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str], without: Container[str] = ()) -> list[str]:
@@ -373,7 +383,7 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
         verdict += f", at the edge of {', '.join(edges)}"
     if label in tuning.untried:
         verdict += ", with untried values"
-    trials = tuple(_describe_trial(point, tuning.metric) for point in tuning.rank_trials(label))
+    trials = tuple(_describe_trial(point, tuning._define(label)) for point in tuning.rank_trials(label))
     caveats = (*tuning.caveats, *_describe_failures(tuning.failures))
     return Preparation(knows, tuning.selection_metric_text, verdict, trials, caveats)
 
@@ -388,7 +398,7 @@ def _describe_failures(points: Sequence[TuningCandidateResult]) -> Iterator[str]
         yield f"a trial ranks last because it failed, at {settings}: {same[0].failure}"
 
 
-def _describe_trial(point: TuningCandidateResult, metric: str) -> dict[str, Any]:
+def _describe_trial(point: TuningCandidateResult, metric: Metric) -> dict[str, Any]:
     score = "failed" if point.failure else "diverged"
     if point.has_score:
         score = choose_digits(point.mean, metric).format(point.mean)

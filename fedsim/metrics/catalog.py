@@ -125,6 +125,10 @@ class MetricCatalog:
                 return Metric(base, "1", "a task metric of the run", signed=True, shown_in=outputs, model=like.model)
         return _define_placeholder(base)
 
+    def is_defined(self, name: str) -> bool:
+        """Return whether `define` knows a metric's unit and range."""
+        return self.find(name) is not None
+
     def require(self, name: str) -> Metric:
         """Return a metric's definition. Raise AssertionError if the run may not report the name."""
         metric = self.find(name)
@@ -191,6 +195,14 @@ class _StoredCatalog(MetricCatalog):
             if better:
                 break
         return metric
+
+    def is_defined(self, name: str) -> bool:
+        declarations = [_get(summary.get("declared_metrics"), name.partition(".")[0]) for summary in self.summaries]
+        if super().is_defined(name) or any(_get(declared, "unit") for declared in declarations):
+            return True
+        # As in `define`, only this process can complete what is not declared in full.
+        is_partial = any(declarations) or not all(self.summaries)
+        return is_partial and get_process_catalog().is_defined(name)
 
     def _is_replaced(self, name: str) -> bool:
         if not self.summaries or name in FIRST_METRICS:

@@ -85,6 +85,7 @@ def build_comparison_data(
         paired = results.compare(metric, "mean" if averaged else "final")
     table = []
     texts = []
+    declaration = results.runs.catalog.define(metric)
     for label, value in paired.intervals.items():
         intervals = {"value": value}
         row = {"label": label, "value": _serialize(value)}
@@ -94,7 +95,7 @@ def build_comparison_data(
                 "verdict": difference.sign_if_significant
             }
         table.append(row)
-        texts.append({key: format_interval(own, metric, percent) for key, own in intervals.items() if own.count})
+        texts.append({key: format_interval(own, declaration, percent) for key, own in intervals.items() if own.count})
     estimate = {"title": results.get_title(metric), "curves": averaged, "table": results.describe_mean(metric)}
     return {
         "metric": metric,
@@ -120,7 +121,7 @@ def _serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
 def is_shown_in_percent(runs: RunSet, metric: str) -> bool:
     """Return whether a metric is a fraction in all runs."""
     curves = [values for (_, name), (_, values) in runs.read_curves([metric]).items() if name == metric]
-    return is_fraction(metric, (float(np.abs(values).max()) for values in curves))
+    return is_fraction(runs, metric, (float(np.abs(values).max()) for values in curves))
 
 
 def build_main_table(

@@ -41,7 +41,7 @@ from fedsim.analysis.views.run import chart_participation
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
-from fedsim.metrics.registry import get_display_name, get_metric_bounds
+from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.paper_names import format_setting
 from fedsim.service.run_comparison import MAX_SETTING_COLUMNS
 from fedsim.service.run_index import RunIndex
@@ -179,7 +179,7 @@ class RunList:
             ]
         missing = {(run.row.run, names[run]): run for run, value in last.items() if value is None}
         last |= {missing[key]: value for key, value in queries.read_latest_metric_values(self._store, missing).items()}
-        is_fraction = get_metric_bounds(metric)[1] == 1
+        is_fraction = self._define(metric).most == 1
         return [_build_cell([_to_number(last.get(run)) for run in runs], is_fraction) for runs in averaged]
 
     @cached_property

@@ -231,3 +231,31 @@ def test_the_metrics_can_be_patched_like_a_dict():
     assert before == METRICS
     assert MetricCatalog().find("factor") is None
     assert METRICS.popitem()[0] == "factor"
+
+
+@pytest.mark.slow
+def test_stored_runs_look_the_same_with_and_without_their_plugin():
+    def show():
+        with pytest.raises(ScenarioError, match=r"--target: covered .*never reaches 90"):
+            fedsim.table(run.folder, target="covered=90")
+        options = [{"metric": "covered"}, {"at": "cost_j=10"}, {"metric": ["covered", "small"], "percent": True}]
+        axes = fedsim.figure(run.folder, x="cost_j", y="small").axes[0]
+        fedsim.figure(run.folder, y=["covered", "small"], out="figure.html")
+        tables = [fedsim.table(run.folder, format="text", **one) for one in options]
+        return [*tables, axes.get_xlabel(), axes.get_ylabel(), axes.get_yscale(), Path("figure.html").read_text()]
+
+    code = """
+register(Metric("cost_j", "J", "energy", title="energy spent", over_rounds="cumulative", of=lambda r: 10.0 * r.number))
+register(Metric("covered", "1", "a share", better="higher", most=1.0, of=lambda r: 0.0123 * r.number))
+register(Metric("small", "m", "no share", better="lower", of=lambda r: 0.1**r.number))
+"""
+    run = train(load(write("rule", code), evaluate={"every": 1}))
+    with_plugin = show()
+    assert "0.025" in with_plugin[0]
+    assert "energy spent" in with_plugin[1]
+    assert (with_plugin[3], with_plugin[4][-3:], with_plugin[5]) == ("energy spent", "(m)", "log")
+    for name in ("cost_j", "covered", "small"):
+        del METRICS[name]
+    assert show() == with_plugin
+    load(write("other", "".join(declare(1.0, name, "kg") for name in ("cost_j", "covered", "small"))))
+    assert show() == with_plugin

@@ -34,7 +34,6 @@ from fedsim.analysis.views.chart import (
     TileMap,
     needs_log_x_axis,
 )
-from fedsim.metrics.registry import get_metric_or_placeholder
 from fedsim.system.terminal import escape_control_characters
 
 _HALO = [withStroke(linewidth=3, foreground="white")]
@@ -108,12 +107,12 @@ def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], sc
     if log_floor:
         _set_log_y_axis(axes, panel)
     axes.set(xlabel=panel.x_label, ylabel=fill(escape_control_characters(panel.y_label), 36))
-    if get_metric_or_placeholder(panel.metric).is_count and not log_floor:
+    if panel.catalog.define(panel.metric).is_count and not log_floor:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.x_axis == "round", nbins=7, steps=[1, 2, 5, 10]))
     if needs_log_x_axis(panel) if panel.x.is_log is None else panel.x.is_log:
         _set_log_scale(axes, "x")
-    if panel.x_axis != "round" and get_metric_or_placeholder(panel.x_axis).unit == "bytes":
+    if panel.x_axis != "round" and panel.catalog.define(panel.x_axis).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     axes.margins(x=0.08 if panel.x.ticks else 0.01)
     axes.grid(axis="y", color=GRID_COLOR, lw=0.8)

@@ -18,7 +18,6 @@ from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.chart import ForestPlot, MetricSubplot
-from fedsim.metrics.registry import get_metric_or_placeholder
 
 
 @dataclass(frozen=True)
@@ -114,7 +113,7 @@ def render_line_chart_html(panel: MetricSubplot, labels: Mapping[str, int]) -> s
     y = ChartAxis.from_values(
         np.concatenate([*values, [] if panel.target is None else [panel.target]]),
         log=bool(log_floor),
-        integer_ticks=get_metric_or_placeholder(panel.metric).is_count and not log_floor,
+        integer_ticks=panel.catalog.define(panel.metric).is_count and not log_floor,
     )
     shapes = []
     for label, curve in drawn.items():

@@ -30,7 +30,6 @@ from fedsim.analysis.views.chart import (
     describe_panel_bands,
     format_caption,
 )
-from fedsim.metrics.registry import get_display_name
 from fedsim.system.terminal import escape_control_characters
 
 # In inches: the column width and text width of a two-column paper, and the height of a panel.
@@ -221,7 +220,7 @@ def _label_for_paper(axes: Axes, panel: Chart, left: Chart | None, inches: float
     if isinstance(panel, ForestPlot):
         axes.set(title="", xlabel=fill(panel.title, int(inches / CHARACTER_WIDTH)))
         return
-    name = (panel.quantity or get_display_name(panel.metric)) if panel.setting else panel.title
+    name = (panel.quantity or panel.catalog.get_title(panel.metric)) if panel.setting else panel.title
     label = panel.y.label
     if label is None:
         label = f"{name} ({panel.unit})" if panel.unit else name

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from math import isfinite
 
-from fedsim.metrics.registry import get_metric_bounds
+from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.metric import Metric
 
 
 @dataclass(frozen=True)
@@ -45,9 +46,10 @@ class Digits:
         return self.format_mantissa(value, sign) + (f"e{self.power:+03d}" if self.power else "")
 
 
-def choose_digits(value: float, metric: str = "") -> Digits:
-    """Return the digits for a value of a metric that is not shown in percent."""
-    return Digits.choose(value, 1 if metric and get_metric_bounds(metric) == (0, 1) else None)
+def choose_digits(value: float, metric: Metric | str = "") -> Digits:
+    """Return the digits for a value that is not shown in percent. A plugin's metric needs the runs' declaration."""
+    declaration = MetricCatalog().define(metric) if isinstance(metric, str) else metric
+    return Digits.choose(value, 1 if declaration.most == 1 and not declaration.signed else None)
 
 
 def format_number(value: float, form: str) -> str:

@@ -27,6 +27,7 @@ from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_er
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
+from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import WARM_START, get_probed_rule, get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
@@ -34,7 +35,7 @@ from fedsim.metrics.limits import ISOLATION, read_limits
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.missing_tenths import describe_tenth
-from fedsim.metrics.registry import MAIN_METRICS, get_display_name
+from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.privacy.description import describe_units_of_epsilon
 
@@ -297,7 +298,7 @@ CAVEATS = (
 def format_mean(results: Results, label: str, metric: str) -> str:
     """Return a method's mean of a metric over its seeds, or "" if it has none."""
     mean = compute_t_confidence_interval([*results.read_values(metric, label).values()]).mean
-    return choose_digits(mean, metric).format(mean) if isfinite(mean) else ""
+    return choose_digits(mean, results.runs.catalog.define(metric)).format(mean) if isfinite(mean) else ""
 
 
 def _variance(results: Results, label: str) -> str:
@@ -320,11 +321,11 @@ def _megabytes(results: Results, label: str) -> str:
     return choose_digits(mean).format(mean) if isfinite(mean) else ""
 
 
-def describe_margin(method: Method, metrics: Collection[str] = ()) -> str:
+def describe_margin(method: Method, catalog: MetricCatalog, metrics: Collection[str] = ()) -> str:
     """Return a method's tuning margin, with its metric unless that is the only one shown, or else why it has none."""
     if (margin := method.margin) is not None:
-        text = choose_digits(margin.value, margin.metric).format(margin.value)
-        return text if {*metrics} <= {margin.metric} else f"{text} ({get_display_name(margin.metric)})"
+        text = choose_digits(margin.value, catalog.define(margin.metric)).format(margin.value)
+        return text if {*metrics} <= {margin.metric} else f"{text} ({catalog.get_title(margin.metric)})"
     preparation = method.preparation or Preparation()
     if not preparation.trials or preparation.verdict in (ALL_DIVERGED, NOT_LEARNED):
         return preparation.verdict

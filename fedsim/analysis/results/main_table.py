@@ -339,7 +339,9 @@ def _choose_scales(
     fractions = [
         measure
         for measure in scalable
-        if is_fraction(measure.metric, (s.value for seeds in samples[measure].values() for s in seeds.values()))
+        if is_fraction(
+            measure.runs, measure.metric, (s.value for seeds in samples[measure].values() for s in seeds.values())
+        )
     ]
     return {measure: 100.0 if measure in (fractions or scalable) else 1.0 for measure in samples}
 

@@ -52,7 +52,7 @@ from fedsim.metrics.main_metric import choose_main_metric, mark_training_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.missing_tenths import explain_missing_tenth
-from fedsim.metrics.registry import get_display_name, get_metric_definition
+from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
@@ -737,10 +737,11 @@ class RunSet:
         self.metrics = sorted({*self.metrics, *(metric for _, metric in curves)})
 
 
-def is_fraction(metric: str, values: Iterable[float]) -> bool:
-    """Return whether a metric can be given in percent. For the metric of a plugin, its values decide."""
-    definition = get_metric_definition(metric)
-    return not any(abs(value) > 1 for value in values) if definition is None else definition.most == 1
+def is_fraction(runs: RunSet, metric: str, values: Iterable[float]) -> bool:
+    """Return whether a metric can be given in percent. If the runs do not declare it, its values decide."""
+    if runs.catalog.is_defined(metric):
+        return runs.catalog.define(metric).most == 1
+    return not any(abs(value) > 1 for value in values)
 
 
 def _attach_plan_entries(store: Store | None, rows: Sequence[RunRow]) -> Iterator[RecordedRun]:

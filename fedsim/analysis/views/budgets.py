@@ -79,6 +79,7 @@ class TrainingBudgetCurves:
             target,
             self.axis,
             notes=self.caveats,
+            catalog=self.catalog,
         )
 
     def _average_over_seeds(self, runs: list[tuple[Vector, Vector]], kind: str) -> ConfidenceBand:

@@ -24,7 +24,7 @@ from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES
 from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.table import Table, add_columns, build_paired_table, format_mean_with_interval
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.registry import get_display_name, get_metric_or_placeholder
+from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.scenario.card import BYTES_SENT, BYTES_STORED, Card
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, RoundSelector
@@ -164,7 +164,9 @@ def _name_winner(card: Card, comparison: ComparisonStatistics, paired: Paired) -
         return "incomplete"
     if comparison._results.runs.find_doubts(card.shown_columns[0]):
         return "unreliable, not ranked"
-    winner = paired.find_winner(get_metric_or_placeholder(card.shown_columns[0]).better, without=card.oracles)
+    winner = paired.find_winner(
+        comparison._results.runs.catalog.define(card.shown_columns[0]).better, without=card.oracles
+    )
     if winner is None or paired.intervals[winner].count < len(comparison.seeds):
         return "no clear winner"
     return f"{comparison._results.methods[winner].name} wins"

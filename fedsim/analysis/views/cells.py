@@ -10,6 +10,7 @@ from typing import Self
 
 from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.paired_statistics import ConfidenceInterval, PairedDifference
+from fedsim.metrics.metric import Metric
 
 
 @dataclass(frozen=True)
@@ -85,7 +86,7 @@ class TableContent:
         yield [(parts[-1], 1) for parts in headings]
 
 
-def format_difference_with_interval(difference: PairedDifference, metric: str = "") -> str:
+def format_difference_with_interval(difference: PairedDifference, metric: Metric | str = "") -> str:
     """Format a mean difference and its confidence interval as "+mean [low, high]".
 
     >>> format_difference_with_interval(PairedDifference(0.0652, 0.0146, 0.1158, 5, 0.02))
@@ -94,7 +95,7 @@ def format_difference_with_interval(difference: PairedDifference, metric: str = 
     return format_interval(difference, metric, sign="+")
 
 
-def format_interval(interval: ConfidenceInterval, metric: str, percent: bool = False, sign: str = "") -> str:
+def format_interval(interval: ConfidenceInterval, metric: Metric | str, percent: bool = False, sign: str = "") -> str:
     """Format an interval as "mean [low, high]". A difference may be near 0, so its ends decide the digits."""
     numbers = [number * (100 if percent else 1) for number in (interval.mean, interval.low, interval.high)]
     deciding = numbers if isinstance(interval, PairedDifference) else numbers[:1]

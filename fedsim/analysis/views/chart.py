@@ -13,7 +13,8 @@ import numpy.typing as npt
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, describe_bands
 from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import PairedDifference
-from fedsim.metrics.registry import format_unit, get_display_name, get_metric_definition, get_metric_or_placeholder
+from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.registry import format_unit
 
 MAX_LABELED_CLIENTS = 40
 
@@ -54,21 +55,23 @@ class MetricSubplot:
     notes: tuple[str, ...] = ()
     quantity: str = ""
     """The metric's name with its marks, if the title also names the setting."""
+    catalog: MetricCatalog = field(default_factory=MetricCatalog, compare=False, repr=False)
+    """The metrics as the plotted runs declare them."""
 
     @property
     def x_label(self) -> str:
         """The title of the x axis."""
-        return get_display_name(self.x_axis) if self.x.label is None else self.x.label
+        return self.catalog.get_title(self.x_axis) if self.x.label is None else self.x.label
 
     @property
     def unit(self) -> str:
         """The unit to print on the y axis, or an empty string if the plotted metric has no unit."""
-        return "%" if self.in_percent else format_unit(self.metric)
+        return "%" if self.in_percent else format_unit(self.metric, self.catalog.define(self.metric))
 
     @property
     def y_label(self) -> str:
         """The metric's name with its unit, for a chart whose title says the rest."""
-        name = self.quantity or get_display_name(self.metric)
+        name = self.quantity or self.catalog.get_title(self.metric)
         return f"{name} ({self.unit})" if self.unit else name
 
     @property
@@ -87,7 +90,7 @@ class MetricSubplot:
         low, high = self.positive_y_range
         if self.y.is_log is not None:
             return low / 3 if self.y.is_log else None
-        return low / 3 if get_metric_or_placeholder(self.metric).better == "lower" and high > 5 * low > 0 else None
+        return low / 3 if self.catalog.define(self.metric).better == "lower" and high > 5 * low > 0 else None
 
 
 @dataclass(frozen=True)
@@ -276,7 +279,7 @@ def name_methods(panels: Sequence[Chart], methods: Mapping[str, Method]) -> list
 def needs_log_x_axis(panel: MetricSubplot) -> bool:
     """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
-    if get_metric_definition(panel.x_axis) is None:  # The axis is a property of the clients, such as p_i.
+    if not panel.catalog.is_defined(panel.x_axis):  # The axis is a property of the clients, such as p_i.
         starts = [float(curve.rounds[0]) for curve in panel.curves.values() if len(curve.rounds)]
         return max(ends, default=0) > 20 * min(starts, default=0) > 0
     return panel.x_axis != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0

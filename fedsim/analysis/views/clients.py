@@ -16,7 +16,7 @@ from fedsim.analysis.results.vectors import read_client_scores
 from fedsim.analysis.views.chart import MetricSubplot
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.client_scores import ClientScores, average_scores_by_rounds_absent, number_tenths
-from fedsim.metrics.registry import get_metric_bounds, get_metric_or_placeholder
+from fedsim.metrics.registry import get_metric_bounds
 from fedsim.metrics.tenths import AXIS, TENTHS, collect_tenths
 from fedsim.privacy.description import describe_guarantee
 from fedsim.store.database import Store
@@ -135,7 +135,7 @@ def build_client_panels(results: Results, band: str) -> list[MetricSubplot]:
     )
     for name, by_label in _collect_tenths(results.summaries).items():
         points = {label: [_as_points(range(1, TENTHS + 1), row) for row in seeds] for label, seeds in by_label.items()}
-        panels += _plot(get_metric_or_placeholder(name).display_name, name, AXIS, points, band)
+        panels += _plot(results.runs.catalog.define(name).display_name, name, AXIS, points, band)
     points = {}
     for label, runs in results.summaries.items():
         seeds = [groups for run in runs if (groups := run.get("privacy", {}).get("by_probability"))]

@@ -79,7 +79,7 @@ def build_answer(comparison: ComparisonStatistics) -> Table:
     for label, name in results.titles.items():
         if excluded := results.describe_excluded(label):
             notes = (*notes, f"{name}: of its runs, {excluded}; the mean leaves them out.")
-    margins = [describe_margin(method, [main.metric]) for method in results.methods.values()]
+    margins = [describe_margin(method, results.runs.catalog, [main.metric]) for method in results.methods.values()]
     columns["tuning" if comparison.tuning is None else "tuning margin"] = margins
     if results.get_margins(main.metric):
         notes = (MARGIN, *notes)
@@ -150,7 +150,7 @@ def build_metric_table(
         direction = "; not ranked"
         shown = {"seeds"} & {*shown}
     title = f"{results.get_title(metric)} ({period}{direction})"
-    table = build_paired_table(title, paired, results.titles, shown, metric, seeds)
+    table = build_paired_table(title, paired, results.titles, shown, results.runs.catalog.define(metric), seeds)
     return replace(table, notes=list_caveats({"": results}, metric))
 
 
@@ -163,11 +163,11 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     sign = "at least" if catalog.higher_is_better(target.metric) else "at most"
     remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
     for label in comparison.labels:
-        reached = comparison.rounds_to_target[label]
-        count = sum(not run.censored for run in reached)
-        cells = [names[label], str(compute_median_rounds_to_target(reached)), f"{count}/{len(reached)}"]
-        if not comparison._is_target_measured(label):
-            cells[1:] = [NOT_MEASURED, "–"]
+        cells = [names[label], NOT_MEASURED, "–"]
+        if comparison._is_target_measured(label):
+            reached = comparison._list_measured_rounds(label)
+            count = sum(not run.censored for run in reached)
+            cells[1:] = [str(compute_median_rounds_to_target(reached)), f"{count}/{len(reached)}"]
         if label == comparison.baseline:
             cells += ["baseline", ""]
         else:
@@ -179,9 +179,9 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
     versus = name_difference(names[comparison.baseline], comparison.difference_level)
     header = ("", "median", "reached", versus, "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
-    all_runs = [run for runs in comparison.rounds_to_target.values() for run in runs]
+    all_runs = [run for label in comparison.labels for run in comparison._list_measured_rounds(label)]
     censored = any(run.censored for run in all_runs)
-    resolution = max(run.evaluation_interval for run in all_runs)
+    resolution = max((run.evaluation_interval for run in all_runs), default=1)
     remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
     name = catalog.get_title(target.metric)
     title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
@@ -208,7 +208,10 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
         unit = format_unit(measure.metric, measure.declaration)
         unbeaten = find_unbeaten_strategies(comparison, measure)
         summaries = comparison.summaries[measure.name].items()
-        cells = [replace(format_cell(own.interval, measure.metric), bold=label in unbeaten) for label, own in summaries]
+        cells = [
+            replace(format_cell(own.interval, measure.declaration or measure.metric), bold=label in unbeaten)
+            for label, own in summaries
+        ]
         heading = f"{measure.title} ({unit})" if unit else measure.title
         heading += note_training_examples(measure.metric, results.runs.runs)
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
@@ -287,11 +290,14 @@ def _are_epsilons_unlike(comparison: ComparisonStatistics, measure: ComparisonMe
 
 def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellText]:
     """Yield each method's median rounds to the target, with a note if only some of the seeds reached it."""
-    for label, runs in comparison.rounds_to_target.items():
+    for label in comparison.rounds_to_target:
+        if not comparison._is_target_measured(label):
+            yield CellText(note=NOT_MEASURED)
+            continue
+        runs = comparison._list_measured_rounds(label)
         reached = sum(not run.censored for run in runs)
         note = f"{reached}/{len(runs)} reached" if 0 < reached < len(runs) else ""
-        median = CellText(str(compute_median_rounds_to_target(runs)), note=note)
-        yield median if comparison._is_target_measured(label) else CellText(note=NOT_MEASURED)
+        yield CellText(str(compute_median_rounds_to_target(runs)), note=note)
 
 
 def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
@@ -343,7 +349,11 @@ def select_main_panels(panels: Sequence[Chart]) -> list[Chart]:
 def plot_metric(results: Results, metric: str, curves: Mapping[str, ConfidenceBand]) -> MetricSubplot:
     """Return the chart of one metric's curves, with its title and caveats."""
     return MetricSubplot(
-        results.get_curve_title(metric), curves, metric, notes=list_chart_caveats({"": results}, metric)
+        results.get_curve_title(metric),
+        curves,
+        metric,
+        notes=list_chart_caveats({"": results}, metric),
+        catalog=results.runs.catalog,
     )
 
 

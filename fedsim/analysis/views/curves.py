@@ -167,7 +167,9 @@ class MetricCurvesFigure:
         fractions = [
             metric
             for metric, subplots in by_metric.items()
-            if is_fraction(metric, (curve.mean.max() for subplot in subplots for curve in subplot.curves.values()))
+            if is_fraction(
+                self.runs, metric, (curve.mean.max() for subplot in subplots for curve in subplot.curves.values())
+            )
         ]
         scaled = (fractions or self.metrics) if self.config.percent else ()
         panels = [_to_percent(s) if metric in scaled else s for metric, subplots in by_metric.items() for s in subplots]
@@ -199,9 +201,8 @@ class MetricCurvesFigure:
             setting += note if setting else ""
             if curves:
                 dataset = frozenset((key, run.settings.get(key, "")) for run in shown for key in _DATASET_KEYS)
-                subplots.append(
-                    MetricSubplot(title + note, curves, metric, None, self.config.x, setting, styles, dataset=dataset)
-                )
+                subplot = MetricSubplot(title + note, curves, metric, None, self.config.x, setting, styles)
+                subplots.append(replace(subplot, dataset=dataset, catalog=self.runs.catalog))
         # The subplots share their axes, so they must agree on the scale.
         is_log = any(subplot.log_y_axis_lower_limit for subplot in subplots) and self.config.ylim is None
         y = AxisOptions(self.config.ylabel, self.config.ylim, is_log=is_log)

@@ -138,6 +138,7 @@ class Drawing:
             y=AxisOptions(is_log=is_norm and any((curve.mean > 0).any() for curve in curves.values())),
             averaged=f"{window:,}-round mean" if window > 1 else "",
             notes=(*notes, *gap),
+            catalog=runs.catalog,
         )
 
 

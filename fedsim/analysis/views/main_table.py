@@ -27,7 +27,7 @@ def _choose_digits(table: MainTable, column: Column, mean: float) -> Digits:
         return Digits(1)
     if column.scale == 100:
         return Digits.choose(mean, 100)
-    return choose_digits(mean, column.measure.metric)
+    return choose_digits(mean, column.measure.runs.catalog.define(column.measure.metric))
 
 
 def describe_problems(cell: Cell) -> str:

@@ -12,7 +12,6 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.search_maps import MapAxis, MapCell, SearchMap
 from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
 from fedsim.analysis.views.table import format_hyperparameter_value, format_settings
-from fedsim.metrics.registry import higher_is_better
 
 Values = Mapping[str, Any]
 
@@ -45,7 +44,7 @@ def map_search(
     if tuning is None or not ranked or not ranked[0].has_score:
         return search
     own = tuning.of_method(label)
-    digits = choose_digits(ranked[0].mean, own.metric)
+    digits = choose_digits(ranked[0].mean, own._define(label))
     margin = tuning.margins.get(label)
     return replace(
         search,
@@ -59,16 +58,17 @@ def map_search(
 def _score_cells(
     shown: Mapping[tuple[int, int], TuningCandidateResult], tuning: GridSearchResults
 ) -> dict[tuple[int, int], MapCell]:
-    # Ranks, because one collapsed trial would otherwise give all good ones the same color.
-    sign = 1 if higher_is_better(tuning.metric) else -1
-    order = np.unique([sign * trial.mean for trial in shown.values() if trial.has_score])
     leader = next(iter(shown.values()))
+    metric = tuning._define(leader.label)
+    # Ranks, because one collapsed trial would otherwise give all good ones the same color.
+    sign = 1 if metric.better == "higher" else -1
+    order = np.unique([sign * trial.mean for trial in shown.values() if trial.has_score])
     cells = {}
     for place, trial in shown.items():
         cell = MapCell(*place, trial.settings_text, has_failed=not trial.has_score)
         if trial.has_score:
             depth = float(1 + np.searchsorted(order, sign * trial.mean)) / len(order)
-            score = choose_digits(trial.mean, tuning.metric).format(trial.mean)
+            score = choose_digits(trial.mean, metric).format(trial.mean)
             cell = replace(cell, score=score, strength=round(depth, 3), is_leader=trial is leader)
         cells[place] = replace(cell, runs=tuple(filter(None, trial.run_ids)))
     return cells

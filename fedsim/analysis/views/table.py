@@ -12,6 +12,7 @@ from fedsim.analysis.results.digits import choose_digits, format_number
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
 from fedsim.analysis.views.cells import CellText, TableContent, format_difference_with_interval
 from fedsim.core.addresses import hide_passwords
+from fedsim.metrics.metric import Metric
 
 MEAN_HEADING = "mean ± 95 % CI"
 
@@ -61,7 +62,7 @@ def build_final_values_caption(last: int, averaged: int) -> str:
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def format_mean_with_interval(interval: ConfidenceInterval, metric: str = "") -> str:
+def format_mean_with_interval(interval: ConfidenceInterval, metric: Metric | str = "") -> str:
     """Format a mean and its confidence interval as "mean ± half-width".
 
     >>> format_mean_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
@@ -70,7 +71,7 @@ def format_mean_with_interval(interval: ConfidenceInterval, metric: str = "") ->
     return str(format_cell(interval, metric))
 
 
-def format_cell(interval: ConfidenceInterval, metric: str) -> CellText:
+def format_cell(interval: ConfidenceInterval, metric: Metric | str) -> CellText:
     """Return a mean with half the width of its interval, or a dash."""
     digits = choose_digits(interval.mean, metric)
     spread = digits.format(interval.half_width) if isfinite(interval.half_width) else ""
@@ -82,7 +83,7 @@ def build_paired_table(
     paired: Paired,
     names: Mapping[str, str],
     shown: Collection[str],
-    metric: str = "",
+    metric: Metric | str = "",
     seeds: int = 0,
     write: Callable[[ConfidenceInterval], str] | None = None,
 ) -> Table:

@@ -12,6 +12,7 @@ from fedsim.analysis.tuning import GridSearchResults, describe_outcome
 from fedsim.analysis.views.chart import Tile, TileMap, label_positions
 from fedsim.analysis.views.search_map import map_search
 from fedsim.analysis.views.table import Table
+from fedsim.metrics.catalog import read_catalog
 
 
 def _list_prepared_methods(settings: Settings) -> dict[str, Method]:
@@ -40,7 +41,8 @@ def build_choices_table(settings: Settings, *, with_verdicts: bool = False) -> T
         "runs": [_count_runs(one) for one in prepared.values()],
         "chosen": [one.trials[0]["values"] if one.trials else "" for one in prepared.values()],
     }
-    margins = [describe_margin(method) for method in methods.values()]
+    catalog = read_catalog(run.row.summary for results in settings.values() for run in results.runs.runs)
+    margins = [describe_margin(method, catalog) for method in methods.values()]
     # Without a margin, only the verdict shows that a choice lies at the edge of its grid.
     if with_verdicts or UNKNOWN in margins:
         columns["verdict"] = [one.verdict for one in prepared.values()]

@@ -57,7 +57,8 @@ def state_verdict(comparison: ComparisonStatistics, measure: ComparisonMetric) -
     sides: dict[str, list[str]] = {"better": [], "worse": [], "": []}
     within_margin = []
     for label, difference in paired.differences.items():
-        text = f"{results.titles[label]} ({format_difference_with_interval(difference, measure.metric)})"
+        amount = format_difference_with_interval(difference, measure.declaration or measure.metric)
+        text = f"{results.titles[label]} ({amount})"
         sides[judge(difference, measure.better_direction, num_seeds)].append(text)
         if is_within_margin(difference) and difference.count == num_seeds:
             within_margin.append(text)

@@ -242,6 +242,7 @@ class TuningProgress:
             caveats=(*grid.caveats, *_list_rising_rates(chosen)),
             untried=untried,
             margins=margins,
+            _catalogs={label: self._read_catalog(label) for label in grid.searches},
         )
         return summary, {label: candidate.comparison_scenario for label, candidate in chosen.items()}
 
