@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile
 
 import numpy as np
 
@@ -104,6 +106,8 @@ class ActualRun:
         cohorts = shuffle_cohorts(schedule, self.cohorts, self.clients, scenario.seed)
         process = CohortListReplayProcess(self.num_clients, tuple(cohorts))
         file = folder.absolute() / f"{schedule}-{schedule_hash(process, len(cohorts))[:16]}.npz"
+        if file.exists() and not _holds_schedule(file, schedule_hash(process, len(cohorts))):
+            raise ScenarioError(f"{file}: fedsim needs this name, but did not write the file; move it away")
         write_schedule(file, process, len(cohorts))
 
         settings = _omit(to_mapping(unset_gpu_nodes(scenario)), _SPENT_SECTIONS)
@@ -125,6 +129,12 @@ class ActualRun:
 
     def _tell(self, schedule: str, probabilities: Vector) -> list[float]:
         return [*shuffle_probabilities(schedule, probabilities, self.clients).tolist()]
+
+
+def _holds_schedule(file: Path, digest: str) -> bool:
+    with suppress(OSError, ValueError, KeyError, TypeError, EOFError, BadZipFile), np.load(file) as arrays:
+        return str(arrays["hash"]) == digest
+    return False
 
 
 def _omit(settings: dict[str, Any], keys: Sequence[str]) -> dict[str, Any]:
