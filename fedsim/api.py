@@ -226,7 +226,7 @@ def compare(
     overwrite : whether to repeat the finished runs in `out`.
     parallel : the number of processes. The default is one per core.
     lanes : whether to train several runs in one batched operation.
-    verbose : whether to print a line for each run as it ends.
+    verbose : whether to print a line for each run as it ends. A notebook always shows the study's progress.
     personalization : personalization methods to compare too, as text ("fedper,ditto:proximal_mu=0.1") or a list. The
         baselines `local` (local training only) and `finetune` (FedAvg with fine-tuning) are always added.
     overrides : scenario values, as in `run`. With `across={"data.partition.alpha": [0.1, 1]}`, every strategy runs in
@@ -251,6 +251,7 @@ def compare(
     _reject_call_during_import()
     from fedsim.study.comparison.compare import compare as run_all
     from fedsim.study.comparison.compare import parse_target_metric_value
+    from fedsim.study.comparison.notebook_progress import show_progress_in_notebook
     from fedsim.study.comparison.personalization_variants import add_personalization_variants
     from fedsim.study.comparison.seeds import choose_seeds
     from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
@@ -262,7 +263,7 @@ def compare(
         variants, changes = add_personalization_variants(source, variants, personalization, changes)
     section, grid = _split_tuning(tune)
     scenario = load_scenario_with_strategies(source, variants, [*section, *changes])
-    with freeing_finished_runs():
+    with freeing_finished_runs(), show_progress_in_notebook() as progress:
         return run_all(
             scenario,
             seeds=choose_seeds(scenario, seeds),
@@ -276,6 +277,7 @@ def compare(
             parallel=parallel,
             lanes=lanes,
             on_result=_print_run if verbose else None,
+            progress=progress,
         )
 
 
@@ -325,13 +327,14 @@ def explain(
     """
     _reject_call_during_import()
     from fedsim.study.comparison.explain import explain as run_all
+    from fedsim.study.comparison.notebook_progress import show_progress_in_notebook
     from fedsim.study.comparison.seeds import choose_seeds
     from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
     from fedsim.study.tuning.tuning_options import read_tuning_request
 
     section, grid = _split_tuning(tune)
     scenario = load_scenario_with_strategies(source, strategies, [*section, *to_dotted_overrides(overrides)])
-    with freeing_finished_runs():
+    with freeing_finished_runs(), show_progress_in_notebook() as progress:
         return run_all(
             scenario,
             choose_seeds(scenario, seeds),
@@ -343,6 +346,7 @@ def explain(
             overwrite=overwrite,
             parallel=parallel,
             lanes=lanes,
+            progress=progress,
         )
 
 
@@ -360,7 +364,7 @@ def _split_tuning(
 def _print_run(run: ComparedRun) -> None:
     numbers = "  ".join(f"{name} {value:.4g}" for name, value in run.outcome.main_metrics.items())
     _create_console().print(
-        f"{run.label}, seed {run.seed}: {run.outcome.status}  {numbers}".rstrip(),
+        f"{run.label.removeprefix('object:')}, seed {run.seed}: {run.outcome.status}  {numbers}".rstrip(),
         markup=False,
         highlight=False,
         soft_wrap=True,

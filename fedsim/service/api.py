@@ -2,6 +2,7 @@
 
 import csv
 import io
+import json
 import threading
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from fedsim.service.run_groups import MAX_COMPARED_RUNS
 from fedsim.service.run_index import RunIndex
 from fedsim.service.target import build_target_page
 from fedsim.service.trials import Trials
+from fedsim.service.tuning_boards import TuningBoards
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.search import RunFilter, find_trials
@@ -106,6 +108,7 @@ def build_routes(state: ServiceState) -> APIRouter:
     router = APIRouter(prefix="/api", responses=API_ERRORS)
     _add_multi_run_routes(router, state)
     _add_group_routes(router, state)
+    _add_tuning_routes(router, state)
     _add_page_routes(router, state)
     _add_single_run_routes(router, state)
     _add_client_statistics_routes(router, state)
@@ -286,6 +289,27 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, int]:
         """Return the number of each run's color and dash pattern, which its method has on every page."""
         return run_groups.choose_run_styles(RunSet(state.store, state.store.runs(run)))
+
+
+def _add_tuning_routes(router: APIRouter, state: ServiceState) -> None:
+    boards = TuningBoards(state.store, state.trials)
+
+    @router.get("/tuning")
+    def tuned_studies() -> Response:
+        """List the studies that have trials, the latest first, with the `state` of their tuning."""
+        return _respond_in_ascii(boards.list_studies())
+
+    @router.get("/tuning/{study}", responses=NOT_FOUND_ERROR)
+    def search_maps(study: str) -> Response:
+        """Return each method's validation scores over its rates, with its leader and its tuning margin."""
+        if (maps := boards.read_maps(study)) is None:
+            raise HTTPException(404, "there is no study with this id; GET /api/tuning lists the studies")
+        return _respond_in_ascii(maps)
+
+
+def _respond_in_ascii(content: Any) -> Response:
+    # Unlike JSONResponse, this escapes the lone surrogates that a folder's name may hold.
+    return Response(json.dumps(content, separators=(",", ":")), media_type="application/json")
 
 
 def _add_page_routes(router: APIRouter, state: ServiceState) -> None:

@@ -37,9 +37,14 @@ class Trials:
 
     def list_studies(self) -> list[str]:
         """Return the folder names of the studies that have trials."""
-        return sorted({*self._list_on_disk(), *self._list_stored()})
+        return sorted({*self._list_on_disk(), *self.list_stored()})
 
-    def _list_stored(self) -> set[str]:
+    def list_folders(self) -> list[Path]:
+        """Return the folders of the studies beside the database that have trials."""
+        return [self._home / study for study in self._list_on_disk()] if self._home else []
+
+    def list_stored(self) -> set[str]:
+        """Return the folder names of the studies whose trials are in the service's own database."""
         return {*find_trials(self._store).values()}
 
     def _list_on_disk(self) -> list[str]:
@@ -50,7 +55,7 @@ class Trials:
         """Return a study's trials, or None if they are missing or unreadable."""
         if study in self._list_on_disk():
             return self._open(study)
-        return self._index_stored(study) if study in self._list_stored() else None
+        return self._index_stored(study) if study in self.list_stored() else None
 
     def find_store(self, runs: Sequence[str]) -> Store | None:
         """Return the database that has one of these runs."""

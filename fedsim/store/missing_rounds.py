@@ -10,6 +10,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from threading import Thread, get_ident
@@ -21,6 +22,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Event, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.passwords import describe_error, hide_address_password
+from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.run_folder.reader import read_folder
 from fedsim.store.database import Store
 from fedsim.store.plan_writer import record_studies
@@ -138,13 +140,22 @@ def _write_events(address: str, events: Sequence[Event]) -> None:
 
 def update_stored_plan(address: str, run_folders: Sequence[Path]) -> None:
     """Give a database the final plan of a study, which can change its labels without training a run."""
+    try:
+        _store_plans(address, run_folders)
+    except Exception as error:
+        text = "the database %s did not receive the study's labels (%s); repeat the command to send them"
+        log.warning(text, hide_address_password(address), describe_error(error))
 
+
+def offer_stored_plan(address: str, study: Path) -> None:
+    """Give a database the plan of a study that is under way. A failure is silent, because a later plan follows."""
+    with suppress(Exception):
+        _store_plans(address, [study / TUNING_FOLDER])
+
+
+def _store_plans(address: str, run_folders: Sequence[Path]) -> None:
     def write() -> None:
         with Store(address, busy_s=10.0) as store, store.write_transaction() as connection:
             record_studies(connection, (str(folder.absolute()) for folder in run_folders))
 
-    try:
-        _call_within(READ_TIMEOUT_S, write)
-    except Exception as error:
-        text = "the database %s did not receive the study's labels (%s); repeat the command to send them"
-        log.warning(text, hide_address_password(address), describe_error(error))
+    _call_within(READ_TIMEOUT_S, write)

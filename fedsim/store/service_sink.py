@@ -128,6 +128,17 @@ def send_study_plan(study: Path, url: str | None, token_env: str | None) -> None
         log.warning("the study's labels were not sent (%s); run `fedsim sync %s --service %s`", error, study, url)
 
 
+def offer_study_plan(study: Path, url: str, token_env: str | None) -> None:
+    """Send the plan of a study that is under way. A failure is silent, because a later plan replaces this one."""
+    if (plan := find_plan(study)) is None:
+        return
+    with (
+        suppress(*NETWORK_ERRORS, HttpStatusError, ScenarioError),
+        closing(ServiceClient(url, read_access_token(token_env), TIMEOUT_S)) as service,
+    ):
+        service.post("/api/plans", folder=plan.folder, text=plan.text)
+
+
 def read_access_token(token_env: str | None) -> str | None:
     """Read the access token for `fedsim serve` from an environment variable.
 

@@ -29,15 +29,15 @@ OPERATIONS = [
     "GET /api/runs/{run}/clients", "GET /api/runs/{run}/export", "GET /api/runs/{run}/graph",
     "GET /api/runs/{run}/notices", "GET /api/runs/{run}/participation", "GET /api/runs/{run}/rounds",
     "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /api/runs/{run}/series", "GET /api/table",
-    "GET /api/target", "GET /api/trials", "GET /healthz", "GET /metrics", "POST /api/deletions", "POST /api/events",
-    "POST /api/heartbeats", "POST /api/plans", "POST /api/tags",
+    "GET /api/target", "GET /api/trials", "GET /api/tuning", "GET /api/tuning/{study}", "GET /healthz", "GET /metrics",
+    "POST /api/deletions", "POST /api/events", "POST /api/heartbeats", "POST /api/plans", "POST /api/tags",
 ]  # fmt: skip
 
 
 WITHOUT_INVALID_INPUTS = {
     "GET /api/runs/{run}", "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /healthz",
     "GET /metrics", "GET /api/runs/{run}/client-scores", "GET /api/runs/{run}/graph", "GET /api/trials",
-    "GET /api/changes",
+    "GET /api/changes", "GET /api/tuning", "GET /api/tuning/{study}",
 }  # fmt: skip
 """These operations take no input or accept any text, so no request can violate their schema."""
 VALID, INVALID = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE

@@ -4,6 +4,7 @@ import { formatInteger } from "./format.js";
 import { listCharts } from "./list_charts.js";
 import { listControls } from "./list_controls.js";
 import { listTable } from "./list_table.js";
+import { listTuning } from "./tuning.js";
 
 const PAGE = 50;
 const POLL_TIMEOUT_MS = 30000;
@@ -35,6 +36,7 @@ export function showList(main, params) {
   let styles = {}; // the curves' styles, by the first run of each row
   let latestRequest = 0;
   let closed = false;
+  let hasAskedForTuning = false;
   const charts = listCharts(view, change, (chosen) => {
     if (JSON.stringify(chosen) === JSON.stringify(styles)) return;
     styles = chosen;
@@ -48,7 +50,8 @@ export function showList(main, params) {
   const container = h("div", { className: "card wide" }, h("p", { className: "quiet empty" }, "Loading ..."));
   const pager = h("nav", { className: "bar pager", "aria-label": "Pages of runs" });
   const actions = h("div", { className: "bar" }, summary, h("span", { className: "spacer" }), all, clear, compare);
-  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), controls.node, charts.node, actions, container, pager);
+  const tuning = listTuning(view);
+  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), tuning.maps, controls.node, charts.node, tuning.links, actions, container, pager);
 
   function change(changes) {
     if (closed) return;
@@ -74,6 +77,8 @@ export function showList(main, params) {
     }
   }
 
+  const hasRuns = () => !list || list.num_runs > 0 || isFiltered(view);
+
   function showError(error) {
     controls.update(list);
     container.replaceChildren(errorNotice(error, load));
@@ -83,7 +88,9 @@ export function showList(main, params) {
     const picked = view.pick.length;
     controls.update(list);
     charts.update(list, buildRequest(view));
-    redraw(container, list.rows.length ? listTable(list, view, { styles, expanded, change }) : empty(view));
+    // Whether an empty list has "no runs yet" depends on the trials.
+    if (hasRuns() || hasAskedForTuning) redraw(container, list.rows.length ? listTable(list, view, { styles, expanded, change }) : empty(view, tuning.hasStudies()));
+    controls.node.hidden = !hasRuns() && tuning.maps.hasChildNodes();
     redraw(pager, ...pages(list.num_rows, Number(view.offset), change));
     const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation${view.trials ? "; test metrics are validation scores" : ""}`;
     if (summary.textContent !== counts) summary.textContent = counts;
@@ -109,17 +116,28 @@ export function showList(main, params) {
     const { content } = await fetchJson(`api/changes?${buildQuery({ trials: view.trials })}`, POLL_TIMEOUT_MS);
     // After an outage, a part of the page may be missing although no run has changed.
     const state = `${content.marker} ${outages}`;
-    if (closed || state === loadedState) return;
-    loadedState = state;
-    await load();
+    if (!closed && state !== loadedState) {
+      loadedState = state;
+      await load();
+    }
+    if (closed) return;
+    // Trials have a database of their own, so the marker does not tell of them.
+    const describe = () => `${hasAskedForTuning} ${tuning.hasStudies()} ${tuning.maps.hasChildNodes()}`;
+    const before = describe();
+    await tuning.refresh(hasRuns).catch(() => {});
+    hasAskedForTuning = true;
+    if (!closed && list && describe() !== before && (!hasRuns() || controls.node.hidden)) show();
   }
 
   const page = follow(refresh, () => true, (error) => (!list || error.status < 500) && showError(error));
   return () => { closed = true; page.close(); charts.close(); };
 }
 
-function empty(view) {
-  if (view.text || view.status || view.where.length || view.offset) return h("div", { className: "empty" }, h("h2", {}, "No run matches"), h("p", {}, "Change or clear the filter."));
+const isFiltered = (view) => Boolean(view.text || view.status || view.where.length || view.offset);
+
+function empty(view, hasTrials) {
+  if (isFiltered(view)) return h("div", { className: "empty" }, h("h2", {}, "No run matches"), h("p", {}, "Change or clear the filter."));
+  if (hasTrials) return h("div", { className: "empty" }, h("p", {}, "Trials do not count as results. The final runs appear here when tuning has ended."));
   return h("div", { className: "empty" }, h("h2", {}, "No runs yet"),
     h("p", {}, "Runs appear here while they train, as soon as they write to this store. Start one with"), h("pre", {}, "fedsim new mine\nfedsim run mine.yaml"),
     h("p", {}, "or try the demo:"), h("pre", {}, "fedsim demo"),

@@ -4,6 +4,7 @@ import { showCompare } from "./compare.js";
 import { h, openStorage } from "./dom.js";
 import { selectedRuns, showList } from "./list.js";
 import { showRun } from "./run.js";
+import { showTuning } from "./tuning.js";
 
 const main = document.getElementById("main");
 const button = document.getElementById("theme");
@@ -41,6 +42,7 @@ function route() {
   }
   if (run) closePage = showRun(main, run[1], params);
   else if (page === "compare") closePage = showCompare(main, params);
+  else if (path === "/tuning") closePage = showTuning(main, params);
   else if (page === "list") closePage = showList(main, params);
   else {
     closePage = () => {};

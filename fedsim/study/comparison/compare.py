@@ -20,6 +20,7 @@ from fedsim.analysis.publish import write_study_figure
 from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.participation import do_runs_differ_in_participants
+from fedsim.analysis.results.search_maps import write_board
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin, summarize_tuning
@@ -38,7 +39,6 @@ from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
 from fedsim.store.missing_rounds import update_stored_plan
 from fedsim.store.service_sink import send_study_plan
-from fedsim.study.cards.progress import Progress
 from fedsim.study.comparison.client_weights import note_equal_client_weights
 from fedsim.study.comparison.compared_methods import name_entries
 from fedsim.study.comparison.seeds import choose_seeds, warn_of_unused_seeds
@@ -48,6 +48,8 @@ from fedsim.study.comparison.strategy_lists import (
     merge_scenario_errors,
     replace_strategy,
 )
+from fedsim.study.comparison.study_progress import StudyProgress
+from fedsim.study.comparison.tuning_watch import TuningWatch, WatchedSetting
 from fedsim.study.execution.run_execution import (
     JobsByIndex,
     PlannedRun,
@@ -135,7 +137,7 @@ def compare(
     signals: StopSignals | None = None,
     on_result: RunCallback | None = None,
     on_progress: Callable[[str], None] | None = None,
-    progress: Progress | None = None,
+    progress: StudyProgress | None = None,
 ) -> Comparison | ComparisonGrid:
     """Run the strategies under `compare:` with the same client availability, and write tables and figures.
 
@@ -158,7 +160,7 @@ def compare(
     lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
     on_result, on_progress : callbacks for each finished run and for progress messages.
-    progress : counts the rounds of tuning and seeds together.
+    progress : shows the phase, the methods' best trials and the remaining time.
 
     Returns
     -------
@@ -320,10 +322,9 @@ def run_comparison(
     predicted = study.predict_runs(lambda _: None, last)
     if any(part.grid is not None and part.grid.request.budget for part in parts):
         runner = runner.expecting(predicted)
-    runner.announce(predicted)
     with WorkerPool() as pool:
         runner = replace(runner, pool=pool)
-        _tune(parts, runner, last, on_result)
+        _tune(study, runner, last, on_result)
         return _run_seeds(study, runner, last, extra_metrics, on_result)
 
 
@@ -364,7 +365,7 @@ def _run_seeds(
         for index, result in finished.items():
             record(index, result)
 
-    runner.announce(runs)
+    runner.announce(runs, "Final runs" if any(part.tuning for part in parts) else "Runs")
     runner.run(runs, start, record)
     outcomes = ((run.scenario, results[index].outcome) for index, run in enumerate(runs))
     note_equal_client_weights(scenario, outcomes, runner.on_progress)
@@ -372,13 +373,11 @@ def _run_seeds(
     for part in parts:
         entries = tuple(results[index] for index in range(len(plan)) if plan[index][0] is part)
         name = scenario.name
-        home = folder
         if part.setting.values:
             name = f"{name}: {part.setting.label}"
-            home = folder / SETTINGS_FOLDER / _name_setting_folder(part.setting)
         comparisons[part.setting.label] = Comparison(
             name,
-            home,
+            _locate_setting(folder, part.setting),
             {label: run.strategy for label, run in part.scenarios.items()},
             study.baseline,
             study.seeds,
@@ -404,18 +403,28 @@ def _run_seeds(
     return comparisons
 
 
-def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_result: RunCallback | None) -> None:
+def _tune(study: ComparisonPlan, runner: StudyRunner, last: int, on_result: RunCallback | None) -> None:
     """Run the trials of all settings in a subfolder of the study, and give each method its best values."""
+    parts = study.parts
     searches = {part.setting.name: (part, TuningProgress(part.grid, last)) for part in parts if part.grid is not None}
     in_subfolder = replace(runner, folder=runner.folder / TUNING_FOLDER)
     grids = [progress.grid for _, progress in searches.values()]
-    if grids:
-        note_tuning(runner.folder, grids[0].request)
+    if not grids:
+        write_board(runner.folder, None)
+        return
+    note_tuning(runner.folder, grids[0].request)
     for caveat in dict.fromkeys(caveat for grid in grids for caveat in grid.caveats):
         log.warning("tune: %s", caveat)
+    watched = {
+        name: WatchedSetting(part.setting.label, part.names, _locate_setting(runner.folder, part.setting), progress)
+        for name, (part, progress) in searches.items()
+    }
+    final_runs = [run for part in parts for _, run in part.plan_runs(study.seeds)]
+    watch = TuningWatch(watched, runner, study.scenario.metrics, final_runs)
 
     def execute(runs: Sequence[PlannedRun]) -> list[RunResult]:
         def start(finished: dict[int, RunResult], jobs: JobsByIndex) -> None:
+            watch.start(finished, jobs)
             reused = [index for index, outcome in finished.items() if outcome.status != NOT_RUN]
             note = f", {len(reused)} of them finished before" if reused else ""
             if runner.progress is None and (selected := [*reused, *jobs]):
@@ -423,6 +432,7 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
                 runner.report(f"tuning {', '.join(keys)}: {count_noun(len(selected), 'run')}{note}")
 
         def record(index: int, outcome: RunResult) -> None:
+            watch.record(index, outcome)
             run = runs[index]
             on_validation = run.scenario.validation is not None
             announce = searches[run.setting][0].announce(on_result)
@@ -430,10 +440,16 @@ def _tune(parts: Sequence[_SettingPlan], runner: StudyRunner, last: int, on_resu
 
         return in_subfolder.run(runs, start, record)
 
-    run_searches([progress for _, progress in searches.values()], execute)
-    for part, progress in searches.values():
-        part.tuning, best = progress.summarize()
+    with watch.noting_interruption():
+        run_searches([progress for _, progress in searches.values()], execute, watch.begin_batch)
+    tunings = {}
+    for name, (part, progress) in searches.items():
+        tuning, best = progress.summarize()
+        tunings[name] = replace(tuning, _names=part.names)
         part.scenarios |= best
+    watch.finish(tunings)
+    for name, (part, progress) in searches.items():
+        part.tuning = tunings[name]
         outcomes = (trial.outcome for trial in progress.trials if trial.run.entry not in part.tuning.metrics)
         warn_if_not_measured(progress.grid.request.name_option("metric"), progress.metric, outcomes)
         # What a card's records chose is no news, and is in its tables.
@@ -487,9 +503,13 @@ def _plan_setting(
     return _SettingPlan(setting, entries, scenarios, input_hashes, names, grid)
 
 
-def _name_setting_folder(setting: Setting) -> str:
+def _locate_setting(study: Path, setting: Setting) -> Path:
+    """Return the folder with a setting's tables and figures."""
+    if not setting.values:
+        return study
     # Different values can have the same ASCII form.
-    return f"{slugify('-'.join(setting.values.values()))}-{sha256(setting.label.encode()).hexdigest()[:6]}"
+    name = f"{slugify('-'.join(setting.values.values()))}-{sha256(setting.label.encode()).hexdigest()[:6]}"
+    return study / SETTINGS_FOLDER / name
 
 
 def _record_plan(

@@ -13,9 +13,9 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
 from fedsim.scenario import Scenario, add_source_locations
-from fedsim.study.cards.progress import Progress
 from fedsim.study.comparison.compare import open_comparison, plan_comparison, run_comparison
 from fedsim.study.comparison.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
+from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.tuning.optimized_metric import check_metric_is_reported
@@ -39,7 +39,7 @@ def explain(
     parallel: int | None = None,
     lanes: bool = True,
     on_progress: Callable[[str], None] | None = None,
-    progress: Progress | None = None,
+    progress: StudyProgress | None = None,
 ) -> Explanation:
     """Train on all schedules, and write the table and the figure. `fedsim.explain` describes the arguments."""
     _check(scenario, seeds, metric, last)
@@ -104,7 +104,7 @@ def _run_shuffles(
             plan[schedule, index] = PlannedRun.from_scenario(label, run.shuffle(schedule, folder))
 
     runs = list(plan.values())
-    runner.announce(runs)
+    runner.announce(runs, "Shuffled runs")
     results = replace(runner, folder=folder / "runs").run(runs, lambda *_: None, lambda *_: None)
     outcomes = dict(zip(plan, results, strict=True))
     comparisons = {ACTUAL: actual}

@@ -11,7 +11,8 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.metrics.limits import read_limits
 from fedsim.scenario.sections import get_requested_device
 from fedsim.store.service_sink import check_service_token
-from fedsim.study.cards.progress import Progress
+from fedsim.study.cards.progress import Kind
+from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.copied_runs import copy_finished_runs
 from fedsim.study.execution.forking import count_worker_processes
 from fedsim.study.execution.run_execution import (
@@ -55,7 +56,7 @@ class StudyRunner:
     allow_in_process: bool = True
     preload: Sequence[str] = ()
     journal: Journal | None = None
-    progress: Progress | None = None
+    progress: StudyProgress | None = None
     pool: WorkerPool | None = None
 
     def run(
@@ -87,9 +88,11 @@ class StudyRunner:
         note_replaced_runs(self.folder, {folder: plan[index] for index, folder in folders.items()})
         on_start(dict(results), jobs)
         if self.progress is not None:
-            self.progress.skip(sum(plan[index].scenario.rounds for index in results))
-            for job in jobs.values():
-                self.progress.add(job.folder, job.scenario.rounds, resumes=not job.overwrite)
+            for index in results:
+                self.progress.skip(_classify(plan[index]))
+            for index, job in jobs.items():
+                method, rounds = _classify(plan[index])
+                self.progress.add(job.folder, rounds, resumes=not job.overwrite, method=method)
 
         def record(index: int, outcome: RunResult) -> None:
             results[index] = replace(outcome, rerun_reason=reasons[index])
@@ -123,15 +126,21 @@ class StudyRunner:
         count = count_worker_processes(self.parallel, sum(run.scenario.rounds for run in runs), trains_in_process=True)
         return replace(self, parallel=count, allow_in_process=False) if count > 1 else self
 
-    def announce(self, runs: Sequence[PlannedRun]) -> None:
-        """Tell the progress which runs are still to come."""
+    def announce(self, runs: Sequence[PlannedRun], phase: str = "") -> None:
+        """Tell the progress which runs are still to come. With a `phase`, it counts them under that name."""
         if self.progress is not None:
-            self.progress.expect(sum(run.scenario.rounds for run in runs))
+            self.progress.expect(map(_classify, runs))
+            if phase:
+                self.progress.begin_runs(phase, len(runs))
 
     def report(self, text: str) -> None:
         """Send a progress message, unless the study is quiet."""
         if self.on_progress is not None:
             self.on_progress(text)
+
+
+def _classify(run: PlannedRun) -> Kind:
+    return Kind((run.setting, run.entry), run.scenario.rounds)
 
 
 def _are_serial_on_local_cpu(runs: Sequence[PlannedRun]) -> bool:
