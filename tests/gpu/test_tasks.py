@@ -16,6 +16,10 @@ pytestmark = [pytest.mark.gpu, pytest.mark.full]
         (IMAGES, IMAGES.argmax(1), "dice"),
         (IMAGES, IMAGES > 0, "bce"),
         (ROWS, TARGETS, "cox"),
+        (ROWS, ROWS.argmax(1), {"kind": "cross_entropy", "class_weights": "balanced", "label_smoothing": 0.1}),
+        (IMAGES, IMAGES.argmax(1), {"kind": "torch.nn:CrossEntropyLoss", "weight": [1, 2, 5]}),
+        (ROWS, ROWS.argmax(1), {"kind": "torch.nn:MultiMarginLoss", "weight": [1, 2, 3, 4, 5]}),
+        (ROWS, ROWS > 0, {"kind": "bce", "pos_weight": [1, 2, 3, 4, 5]}),
     ],
 )
 def test_a_gpu_run_equals_the_cpu_run(x, y, loss):

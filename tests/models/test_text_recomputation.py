@@ -98,6 +98,7 @@ def test_the_gradient_is_the_slope_of_the_loss_with_either_kind_of_checkpointing
         assert trainer.kernel_choice.text == trainers[0].kernel_choice.text
         assert trainer.kernel_choice.text.obstacle is None
         assert measure_error(trainer) < 2e-3
+        torch.testing.assert_close(differentiate(trainer), differentiate(trainers[0]))
 
 
 def test_the_trial_and_the_finite_difference_notice_other_masks_in_the_backward_pass(monkeypatch):

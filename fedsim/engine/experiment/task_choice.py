@@ -437,17 +437,8 @@ class TaskChoice:
             yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
         if doubt := self._doubt_ignore_index():
             yield "task.ignore_index", doubt
-        if self._weighs_each_example():
-            text = (
-                "gives each example a loss with class weights, and fedsim divides their sum by the number of examples. "
-                "PyTorch's mean divides by the sum of their weights, so the loss and the steps are PyTorch's times the "
-                "batch's mean weight"
-            )
-            is_needed = self.scenario.privacy is not None and self.scenario.privacy.kind == "dp_sgd"
-            advice = (
-                "DP-SGD needs this" if is_needed else "for PyTorch's mean, use `class_weights` or `reduction: mean`"
-            )
-            yield "task.loss", f"{text}; {advice}"
+        if text := self.explain_weights_per_example():
+            yield "task.loss", text
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
             text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
@@ -457,6 +448,20 @@ class TaskChoice:
             yield "task.class_axis", f"{text}; write 1 for (batch, classes, time), or -1 to confirm"
         if self._mover and task.move_targets is None and (doubt := self._find_doubt_about_moving()):
             yield self._mover, doubt
+
+    def explain_weights_per_example(self) -> str | None:
+        """Say how a custom loss differs from PyTorch's mean, if it gives each example a loss with class weights."""
+        if not self._weighs_each_example():
+            return None
+        text = (
+            "gives each example a loss with class weights, and fedsim divides their sum by the number of examples. "
+            "PyTorch's mean divides by the sum of their weights, so the loss and the steps are PyTorch's times the "
+            "batch's mean weight"
+        )
+        privacy = self.scenario.privacy
+        if privacy is not None and privacy.kind == "dp_sgd":
+            return f"{text}; DP-SGD needs this"
+        return f"{text}; for PyTorch's mean, use `class_weights` or `reduction: mean`"
 
     def _weighs_each_example(self) -> bool:
         loss = self.loss

@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.attacks.backdoor import Backdoor
 from fedsim.core import ClientHooks
+from fedsim.core.behaviors import is_earlier_format
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.sequence_warnings import find_sequence_warnings
@@ -41,7 +42,13 @@ def log_warnings(experiment: Experiment) -> None:
 
 def list_stored_run_warnings(experiment: Experiment) -> list[str]:
     """Return the faults of an earlier release that only the model reveals. `numerical_fixes` finds the others."""
-    return [] if experiment.task is None else list(experiment.task_choice.find_stored_run_warnings())
+    if experiment.task is None:
+        return []
+    lines = list(experiment.task_choice.find_stored_run_warnings())
+    # A run of this release was told when it began.
+    if is_earlier_format(experiment.first_format) and (text := experiment.task_choice.explain_weights_per_example()):
+        lines.append(f"task.loss {text}")
+    return lines
 
 
 def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:
