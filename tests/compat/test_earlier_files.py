@@ -1,0 +1,75 @@
+"""Earlier releases recorded no owner. Their files are recognized by content, and a user's are not."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+from matplotlib.figure import Figure
+
+from fedsim.analysis.render.html import page
+from fedsim.analysis.render.layout import save_figure
+from fedsim.compat.name_clashes import SEPARABLE_OPTIONS
+from fedsim.run_folder.user_files import find_user_files, was_begun_by_fedsim
+from fedsim.system.owned_files import write_outputs
+from tests.compat import surface
+from tests.compat.freeze import list_releases
+from tests.compat.test_surface import SNAPSHOTS
+
+
+@pytest.mark.parametrize("release", list_releases())
+def test_all_that_a_release_wrote_is_fedsims(release, unpack):
+    project = unpack(release)
+    studies = [path.parent for name in ("comparison.json", "sweep.csv") for path in project.rglob(name)]
+    runs = [path.parent for path in project.rglob(".run.json")]
+    assert studies
+    assert runs
+    for study in studies:
+        names = [path.name for path in study.glob("[!.]*") if path.suffix in (".csv", ".json", ".md", ".tex", ".txt")]
+        assert write_outputs(study, dict.fromkeys(names, "new")) == names
+    assert [run for run in runs if find_user_files(run) or not was_begun_by_fedsim(run)] == []
+
+
+def test_an_edited_or_foreign_table_in_an_old_study_is_kept(unpack):
+    study = unpack("0.10") / "finished/pattern"
+    (study / "target.csv").write_text("method,rounds\nmine,3\n")
+    (study / "table.tex").write_text((study / "table.tex").read_text() + "\\caption{Mine}\n")
+    later = (study / "comparison.json").stat().st_mtime + 3600
+    os.utime(study / "table.md", (later, later))
+    names = ["comparison.json", "table.md", "table.tex", "target.csv", "table.csv"]
+    assert [name for name in names if write_outputs(study, {name: "new"})] == ["comparison.json", "table.csv"]
+
+
+@pytest.mark.parametrize("is_users", [False, True])
+def test_a_users_own_plot_is_told_from_fedsims(is_users, unpack):
+    study = unpack("0.10") / "finished/pattern"
+    names = ["target.png", "comparison.pdf", "curves.svg", "target.html"]
+    time = (study / "comparison.json").stat().st_mtime
+    for path in (study / name for name in names):
+        if path.suffix == ".html":
+            path.write_text("<!doctype html><html></html>" if is_users else page("a", []))
+        elif is_users:
+            Figure((1, 1)).savefig(path, dpi=130)
+        else:
+            path.write_bytes(save_figure(Figure((1, 1)), path.suffix[1:]))
+        os.utime(path, (time, time))
+    write_outputs(study, dict.fromkeys(names))
+    assert [(study / name).exists() for name in names] == [is_users] * 4
+
+
+def test_the_manual_lists_every_later_option():
+    rows = re.findall(
+        r"^\| (`.*`) \| (`.*`) \|$", (Path(__file__).parents[2] / "docs/compatibility.md").read_text(), re.M
+    )
+    listed = {
+        name: options.replace("`", "").split(", ") for names, options in rows for name in re.findall(r"\w+", names)
+    }
+    listed["TableOptions"] = listed["Table"]
+    assert {name: listed.get(name) for name in SEPARABLE_OPTIONS} == {
+        name: sorted(options) for name, options in SEPARABLE_OPTIONS.items()
+    }
+    # An option that such a class gains later cannot be forgotten in both places.
+    for name, before in SNAPSHOTS["0.9"]["keys"].items():
+        config = surface.resolve(name)
+        if options := [option for base in config.__mro__ for option in listed.get(base.__name__, ())]:
+            assert [key.name for key in surface.keys_of(config) if key.name not in (*before, *options)] == [], name
