@@ -314,7 +314,6 @@ class Behaviors:
         "0.11", "A model that only PyTorch's modules can train draws its large dropout masks with a faster generator."
     )
     has_one_node_on_one_gpu: bool = since("0.8", "On one GPU, the default of `engine.nodes` is 1 instead of 4.")
-    leaves_r2_undefined: bool = corrected_in("0.11", "R² is undefined for a single test example, instead of 0.")
     restores_moved_weights: bool = corrected_in(
         "0.8",
         "Methods with a frozen model, such as FedNTD and MOON, get the right gradient if the forward pass gives "

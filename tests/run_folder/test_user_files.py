@@ -186,7 +186,9 @@ def test_a_repeated_study_removes_only_its_own_files_about_a_target(words, proje
     assert not any(map(Path.exists, files))
     put(*files)
     for target in ("", TARGET):
+        capsys.readouterr()
         assert call(f"{words} {target} {STUDY}") == 0
+        assert "target.csv" not in capsys.readouterr().out
         assert are_whole(files)
 
 

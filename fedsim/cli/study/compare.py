@@ -31,6 +31,7 @@ from fedsim.cli.study.progress import (
 )
 from fedsim.cli.study.progress_line import ProgressLine
 from fedsim.core.wording import count_noun
+from fedsim.system.owned_files import list_outputs
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison
@@ -254,7 +255,8 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
         typer.echo(f"{render_text(table, ANSWER_WIDTH)}\n")
     patterns = ("target.*", "comparison.*", "table.*", "figure.*", "tuning.*", "settings")
     written = [path for pattern in patterns for path in sorted(study.folder.glob(pattern))]
-    files = [f"{path.name}/" if path.is_dir() else path.name for path in written]
+    own = list_outputs(study.folder, (path.name for path in written))
+    files = [f"{path.name}/" if path.is_dir() else path.name for path in written if path.is_dir() or path.name in own]
     folder = study.folder.relative_to(Path.cwd()) if study.folder.is_relative_to(Path.cwd()) else study.folder
     reused = sum(entry.outcome.was_reused for entry in study.entries)
     reuse_note = f", {reused} of them finished before" if reused else ""

@@ -89,6 +89,7 @@ def _print_answer(result: Sweep, details: bool) -> None:
     from fedsim.analysis.render.text import render_text
     from fedsim.analysis.target_files import build_target_answer
     from fedsim.study.sweep import CSV_FILE
+    from fedsim.system.owned_files import list_outputs
 
     if result._costs is None:
         answer = _format_final_metrics(result)
@@ -96,7 +97,7 @@ def _print_answer(result: Sweep, details: bool) -> None:
         answer = render_text(build_target_answer(result._costs), ANSWER_WIDTH)
         if details:
             typer.echo(f"\n{_build_sweep_results_table(result).as_text()}")
-    files = [CSV_FILE, *sorted(path.name for path in result.folder.glob("target.*"))]
+    files = list_outputs(result.folder, [CSV_FILE, *sorted(path.name for path in result.folder.glob("target.*"))])
     typer.echo(f"\n{answer}\n\n{result.folder}/: {', '.join(files)}, and a folder for each run")
 
 
