@@ -31,7 +31,10 @@ from fedsim.engine.run.run import execute_run
 from fedsim.flower_private import TaskIdentity
 from fedsim.metrics.registration import SHARED
 from fedsim.run_folder.mkl_branches import MklBranches
+from fedsim.run_folder.previous_run import read_previous_run
 from fedsim.scenario import from_dict
+from fedsim.study.execution.copied_runs import _is_same_run
+from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.inspection.verify import verify
 from fedsim.system.signals import Stopped
 from tests.fork_servers import call_in_process
@@ -228,6 +231,17 @@ def test_a_continued_study_keeps_the_branch_of_each_run(on_cluster, tmp_path, mo
     assert [read(first), read(second)] == before
     assert before[0][0] == OTHER
     assert read(third) == read(fedsim.run(SCENARIO, seed=3, rounds=4, out="alone").folder)
+
+
+@needs_other_bits
+@pytest.mark.usefixtures("quick_studies")
+def test_a_study_copies_no_run_of_another_branch(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (point,) = fedsim.sweep(SCENARIO, sweep={"seed": [1]}, out="study", parallel=1).points
+    planned = PlannedRun.from_scenario("copy", read_previous_run(point.outcome.folder).scenario)
+    assert _is_same_run(point.outcome.folder, planned)
+    monkeypatch.setenv("MKL_CBWR", OTHER)
+    assert not _is_same_run(point.outcome.folder, planned)
 
 
 @needs_other_bits

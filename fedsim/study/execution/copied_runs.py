@@ -17,6 +17,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.run_result import RunResult
+from fedsim.clients import mkl
 from fedsim.core import FedsimError
 from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
 from fedsim.metrics.events import new_run_id
@@ -26,6 +27,7 @@ from fedsim.run_folder.copies import copy_finished_run
 from fedsim.run_folder.discovery import is_study
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.reader import read_folder
 from fedsim.run_folder.state import has_lock_file, has_undelivered_events
 from fedsim.scenario import Scenario, scenario_hash
@@ -128,6 +130,10 @@ def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
             return False
         on_cpu = result.summary["machine"]["device"] == "cpu"  # `device: auto` may have meant another device.
     except (*METADATA_ERRORS, FedsimError):
+        return False
+    branch = MklBranches.read(folder).driver
+    # A new run would round differently.
+    if branch is not None and mkl.has_branch(branch) and not mkl.is_default(branch):
         return False
     return on_cpu == (resolve_local_device(planned.scenario.engine) == "cpu") and not find_damaged_files(folder)
 
