@@ -37,6 +37,8 @@ log = logging.getLogger(__name__)
 BUILT_IN = "built_in"
 HIDDEN_OPTIONS = {
     **dict.fromkeys(("BufferedServer", "RoundServer"), ("average_rounds",)),
+    "Bce": ("pos_weight",),
+    "ClassOptions": ("class_weights", "label_smoothing"),
     "Clustered": ("clients_per_cluster", "cluster_by", "cluster_start", "clustering_epochs", "preset", "step_from"),
     "Schedule": ("known_probabilities",),
     "Shakespeare": ("path",),

@@ -7,7 +7,7 @@ the sum over all labels by the sum of their w[y].
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -49,7 +49,7 @@ class ClassOptions:
             yield "class_weights", f"{cause}; leave such a class out with task.ignore_index"
 
     @cached_property
-    def _weights(self) -> npt.NDArray[np.float32] | None:
+    def _class_weight_array(self) -> npt.NDArray[np.float32] | None:
         if isinstance(self.class_weights, str):
             raise ValueError("class_weights: balanced needs a run's training data; give a list of weights")
         return None if self.class_weights is None else np.array(self.class_weights, np.float32)
@@ -59,13 +59,19 @@ def read_class_options(loss: object) -> dict[str, Any]:
     """Return the options of a cross-entropy that differ from their defaults, and none for any other loss."""
     if not isinstance(loss, ClassOptions):
         return {}
-    return {key.name: value for key in fields(ClassOptions) if (value := getattr(loss, key.name)) != key.default}
+    # Only a name that is spelled out skips a subclass's own option of that name.
+    options = {
+        "class_weights": loss.class_weights,
+        "label_smoothing": loss.label_smoothing,
+        "reads_log_probabilities": loss.reads_log_probabilities,
+    }
+    return {name: value for name, value in options.items() if value not in (None, 0)}
 
 
 def get_class_weights(options: ClassOptions, scores: Tensor) -> Tensor:
     """Return the weights of the classes on the last axis of the scores."""
     count = scores.shape[-1]
-    weights = np.ones(count, np.float32) if options._weights is None else options._weights
+    weights = np.ones(count, np.float32) if options._class_weight_array is None else options._class_weight_array
     if len(weights) != count:
         raise ValueError(f"it has {len(weights)} class weights, but the model has {count} classes; give one for each")
     return _to_tensor(weights, scores).to(scores.dtype)
@@ -74,9 +80,9 @@ def get_class_weights(options: ClassOptions, scores: Tensor) -> Tensor:
 def weigh_labels(options: ClassOptions, y: Tensor) -> Tensor:
     """Return each label's weight, which is 0 if it is ignored."""
     is_known = y != IGNORE_INDEX
-    if options._weights is None:
+    if options._class_weight_array is None:
         return is_known.float()
-    return _to_tensor(options._weights, y)[y.clamp(min=0)] * is_known
+    return _to_tensor(options._class_weight_array, y)[y.clamp(min=0)] * is_known
 
 
 def compute_label_losses(options: ClassOptions, scores: Tensor, y: Tensor) -> Tensor:

@@ -2,7 +2,7 @@
 
 import logging
 from copy import deepcopy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -17,6 +17,8 @@ from fedsim.core import FedsimError, ScenarioError
 from fedsim.core.client_hooks import NO_ADJUSTMENTS
 from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
 from fedsim.models.modules.input_output_hooks import remove_input_output_hooks
+from fedsim.task.losses.bce import Bce
+from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 from tests.task.helpers import IMAGES, ROWS, Pixels, build, find_warnings, make_scenario, train
 
 WEIGHTS = [1.0, 2.0, 5.0, 10.0]
@@ -311,6 +313,22 @@ def test_options_that_do_not_fit_are_refused(loss, word):
     with pytest.raises(FedsimError, match=word) as caught:
         build(ROWS, LABELS, task={"loss": loss})
     assert caught.value.exit_code == 2
+
+
+def test_a_subclass_keeps_its_own_options_of_these_names():
+    @dataclass(frozen=True, kw_only=True)
+    class Tokens(TokenCrossEntropy):
+        label_smoothing: float = 0.5
+        class_weights: str = "balanced"
+
+    @dataclass(frozen=True, kw_only=True)
+    class Binary(Bce):
+        pos_weight: float = 3.0
+
+    output, y = torch.tensor(IMAGES[:2, 0]), torch.ones(2, 8, dtype=torch.int64)
+    assert (Tokens().label_smoothing, Binary().pos_weight) == (0.5, 3.0)
+    assert Tokens().compute_batch_mean(output, y) == TokenCrossEntropy().compute_batch_mean(output, y)
+    assert Binary().compute_batch_mean(output[:, 0], y) == Bce().compute_batch_mean(output[:, 0], y)
 
 
 DP_SGD = {"kind": "dp_sgd", "clip": 1.0, "noise": 1.0}
