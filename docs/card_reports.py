@@ -21,6 +21,8 @@ NOTICE = """\
 [claims and verdicts](../../../docs/reference/paper-reproductions.md#claims-and-verdicts).*"""
 VERDICTS = {"holds": "**holds**", "fails": "**fails**"}
 """The two decided verdicts as the page prints them. Any other verdict is printed as "undecided"."""
+UNLISTED = ("hu2024-walk", "ying2025-cifar10", "ying2025-convex")
+"""The recorded cards whose reference values are not on the page of published numbers."""
 
 
 def format_time(runs: Sequence[Result]) -> str:
@@ -118,6 +120,8 @@ def format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]])
     if "runs" in result:
         # The report on published numbers shows the other tables.
         claimed_metrics = {"tuning"} if "settings" in result else claimed_metrics | {"tuning", "summary"}
+    if name in UNLISTED:
+        claimed_metrics |= {"published"}
     if name in (*TASKS, *SERIES, FLEET, *AVERAGED):
         claimed_metrics |= {"summary", "differences"}
     for table in result["tables"]:

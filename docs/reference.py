@@ -83,6 +83,15 @@ For the options, see [`strategy`](configuration/strategy.md).
 | `h_i` | Client i's stored update (its *memory*): the last delta that it sent, or 0 before its first round. |
 
 In each entry, *State* is what the server keeps between rounds. An *empty round* is a round in which no client replies.
+
+The entries [`focus`](#focus) and [`clustered`](#clustered) end with what was checked against their authors' code. Two
+further methods are not strategies, and have no entry:
+
+- **FedIns**, in the repository's `examples/fedins`, follows the equations of its authors' code (chunmeifeng/FedIns,
+  commit 0918734). Its loss and steps equal a plain calculation for one image at a time, and its pool for ViT-B/16 has
+  their number of parameters. Their code was not run, and no experiment was repeated.
+- The **[self-repellent walk](../how-to/decentralized-training.md#random-walks)** was checked against the limit of its
+  error, which fedsim derives itself. Neither the paper's text nor its authors' code was compared.
 """
 CORRECTIONS = """\
 ## Corrections

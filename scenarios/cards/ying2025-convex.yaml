@@ -66,5 +66,5 @@ card:
   claims:
     - {says: FOCUS ends within a relative distance of 1e-6 from the optimum, metric: test_loss, of: focus, below: 1.0e-12}
     - {says: FedAvg ends at a relative distance above 5e-5, metric: test_loss, of: fedavg, above: 2.5e-9}
-  hours: {full: 0.02, quick: 0.005}
+  hours: {full: 0.04, quick: 0.005}
   quick: {rounds: 60, card.seeds: 2}

@@ -177,9 +177,6 @@ class Walk(Participation):
     To get the algorithm of Hu, Doshi and Eun (ICLR 2024), also set `strategy: {name: fedavg, normalise: participants}`
     and use a learning rate schedule (`client.schedule`) of kind `power`. Their theorem on the faster convergence needs
     0.5 < `gamma` < `exponent` <= 1.
-
-    Checked against: the limit of the error on quadratics, which fedsim derives itself. The card `hu2024-walk` repeats
-    that check. Neither the paper's text nor its authors' code was compared.
     """
 
     kind: Literal["walk"] = "walk"
