@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from benchmarks.lattice import train_lattice
+from benchmarks.noisy_lattices import KNOWN, LAST, PARTS, README, RECORDS, load_lattices, replay_all, tabulate
 from benchmarks.tuning import COMMON, SCENARIOS, train
-from benchmarks.tuning_replay import KNOWN, LAST, PARTS, README, RECORDS, load_lattices, replay_all, tabulate
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
 from fedsim.study.tuning.searches.race import Race

@@ -1,6 +1,6 @@
 """Replay the searches of `tune` on recorded lattices of rates.
 
-    python -m benchmarks.tuning_replay [--record] [--save]
+    python -m benchmarks.noisy_lattices [--record] [--save]
 
 The protocol of each lattice was fixed before it was recorded:
 
