@@ -9,13 +9,14 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 from math import isfinite, isnan, nan, sqrt
-from statistics import fmean, median
+from statistics import fmean
 from typing import Generic, TypeVar
 
 import numpy as np
 
 P = TypeVar("P", bound=Hashable)
 DRAWS = 400
+STEP_QUANTILES = 1 / 3, 2 / 3
 
 
 @dataclass(frozen=True)
@@ -53,35 +54,44 @@ def estimate_margin(
     """Return the mean lead of the best point over the choice, in draws of every point's true score. None is unknown.
 
     A tried point is drawn as its mean plus its noise. An untried neighbor of a tried point is drawn as its best tried
-    neighbor plus a normal deviate of one *step*, the typical difference between adjacent points near the choice.
+    neighbor plus a normal deviate of a *step*, which is a difference between adjacent points near the choice.
+
+    If the choice itself has untried neighbors, the search was cut off while it could still climb. Those neighbors, and
+    their own, therefore get a large step. All others get a small one, or a nearby cliff would hide every lead.
     """
     fit = fit_scores(scores)
     if choice not in fit.means:
         return None
     neighbors = {point: list(list_neighbors(point)) for point in fit.means}
-    step = _measure_step(fit.means, choice, neighbors)
-    if isnan(step):
+    if not (steps := _list_steps(fit.means, choice, neighbors)):
         return None
-    noise = step / sqrt(2) if isnan(fit.noise) else fit.noise
+    small, large = np.quantile(steps, STEP_QUANTILES)
+    noise = large / sqrt(2) if isnan(fit.noise) else fit.noise
     # Unlike a Generator, a RandomState keeps its stream in every version of NumPy.
     generator = np.random.RandomState(0)
-    draws: dict[P, np.typing.NDArray[np.float64]] = {}
     best_first = sorted(fit.means, key=fit.means.__getitem__, reverse=True)
+    draws = {point: generator.normal(fit.means[point], noise / sqrt(len(scores[point])), DRAWS) for point in best_first}
+
+    def draw_untried(source: P, points: Iterable[P], step: float) -> list[P]:
+        untried = [point for point in points if point not in scores and point not in draws]
+        draws.update({point: draws[source] + generator.normal(0, step, DRAWS) for point in untried})
+        return untried
+
+    beside_choice = []
     for point in best_first:
-        draws[point] = generator.normal(fit.means[point], noise / sqrt(len(scores[point])), DRAWS)
-    for point in best_first:
-        for neighbor in neighbors[point]:
-            if neighbor not in scores and neighbor not in draws:
-                draws[neighbor] = draws[point] + generator.normal(0, step, DRAWS)
+        if point == choice:
+            beside_choice = draw_untried(point, neighbors[point], large)
+        else:
+            draw_untried(point, neighbors[point], small)
+    for point in beside_choice:
+        draw_untried(point, list_neighbors(point), large)
     return float(np.mean(np.max([*draws.values()], axis=0) - draws[choice]))
 
 
-def _measure_step(means: Mapping[P, float], choice: P, neighbors: Mapping[P, Sequence[P]]) -> float:
-    """Return the median difference between adjacent points among the choice and its neighbors, or NaN."""
+def _list_steps(means: Mapping[P, float], choice: P, neighbors: Mapping[P, Sequence[P]]) -> list[float]:
+    """Return the differences between adjacent points among the choice and its neighbors."""
     near = [point for point in (choice, *neighbors[choice]) if point in means]
     steps = [abs(means[a] - means[b]) for a, b in combinations(near, 2) if b in neighbors[a] or a in neighbors[b]]
-    if not steps:
-        # A coarse search has only points that are two steps away.
-        far = (point for point in means if point != choice and {*neighbors[point]} & {*neighbors[choice]})
-        steps = [abs(means[point] - means[choice]) / 2 for point in far]
-    return median(steps) if steps else nan
+    # A coarse search has only points that are two steps away.
+    far = (point for point in means if point != choice and {*neighbors[point]} & {*neighbors[choice]})
+    return steps or [abs(means[point] - means[choice]) / 2 for point in far]
