@@ -180,6 +180,7 @@ class ExecutableRun:
     overwrite : whether to start from round 1 even if the folder has a checkpoint.
     cluster_address : the address of the Ray cluster to run on, if any.
     final_folder : the folder's final path, if the results will be copied to another machine.
+    is_trial : whether it is a trial of tuning.
     """
 
     scenario: Scenario
@@ -188,12 +189,13 @@ class ExecutableRun:
     overwrite: bool = False
     cluster_address: str | None = None
     final_folder: Path | None = None
+    is_trial: bool = False
 
     @classmethod
     def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> ExecutableRun:
         """Make a planned run of a comparison or sweep ready to execute, by assigning it the output folder `folder`."""
         scenario = planned.scenario if overwrite else keep_stored_node_count(folder, planned)
-        return cls(scenario, folder, planned.inputs, overwrite, planned.cluster_address)
+        return cls(scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=planned.trial is not None)
 
 
 JobsByIndex = dict[int, ExecutableRun]

@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -94,7 +94,7 @@ def run_in_workers(
     """Execute groups of training runs in worker processes.
 
     The runs of a group train together in one worker. If that worker dies, its unfinished runs are retried one by one,
-    so that only the run that caused the crash fails.
+    so that only the run that caused the crash fails. A lone trial is retried too, or one kill could change the tuning.
 
     Parameters
     ----------
@@ -108,6 +108,7 @@ def run_in_workers(
     """
     hosts = estimate_max_worker_processes([job.scenario for group in groups for job in group.values()])
     waiting = deque(groups)
+    first_attempts = {index for group in groups for index, job in group.items() if job.is_trial}
     with WorkerPool() as own:
         workers = (pool or own).get_workers(min(parallel, len(groups)), signals, hosts, gpus)
         with signals.install_handlers():
@@ -120,10 +121,11 @@ def run_in_workers(
             while any(worker.is_busy for worker in workers):
                 for worker in _wait_for_worker(workers):
                     with signals.defer_signals():  # An interrupt must not lose finished results.
-                        results, lost = worker.collect_results()
+                        results, lost = worker.collect_results(retry_alone=first_attempts)
                         for index, result in results:
                             on_result(index, result)
                         # Retry the lost jobs one by one, so that only the job that caused the crash fails.
+                        first_attempts -= lost.keys()
                         waiting.extend({index: job} for index, job in lost.items())
                 for worker in workers:
                     if not worker.is_busy and waiting:
@@ -397,11 +399,11 @@ class _StudyWorker:
         )
         self.connection = self._process.connection
 
-    def collect_results(self) -> tuple[list[tuple[int, RunResult]], JobsByIndex]:
+    def collect_results(self, retry_alone: Set[int]) -> tuple[list[tuple[int, RunResult]], JobsByIndex]:
         """Return the results that a worker process has sent, and the runs that must be retried because it died.
 
-        If the process died while executing a single run, that run is not retried. It is reported as failed, with the
-        reason for the crash. A process whose CUDA context is broken is killed and treated alike.
+        If the process died while executing a single run that is not in `retry_alone`, that run is reported as failed,
+        with the reason for the crash. So is a single run that broke the CUDA context, whose process is killed.
         """
         results: list[tuple[int, RunResult]] = []
         try:
@@ -423,7 +425,7 @@ class _StudyWorker:
             reason = self._describe_why_process_ended()
             unfinished = self._jobs
             self._jobs = {}
-            if self._has_several_jobs:
+            if self._has_several_jobs or unfinished.keys() <= retry_alone:
                 return results, unfinished
             for index, job in unfinished.items():
                 results.append(
