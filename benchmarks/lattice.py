@@ -1,4 +1,4 @@
-"""Train one scenario at many pairs of rates at once, for `benchmarks.tuning_replay`.
+"""Train one scenario at many pairs of rates at once, for the replays of searches.
 
 A run of these small scenarios spends most of its time outside arithmetic. Here the models of all pairs form one long
 vector, to which fedsim's rule is applied, with the run's data, initial model, cohorts and batches. The scores differ

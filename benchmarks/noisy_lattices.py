@@ -1,4 +1,4 @@
-"""Replay the searches of `tune` on recorded lattices of rates.
+"""Replay the searches of `tune` on lattices of short, noisy runs, from starts that are far off.
 
     python -m benchmarks.noisy_lattices [--record] [--save]
 
@@ -38,6 +38,7 @@ import torch
 from benchmarks.lattice import train_lattice
 from benchmarks.report import publish, table
 from benchmarks.tuning import BUDGET, CLIENT_POWERS, COMMON, MLP, SCENARIOS
+from benchmarks.tuning_replay import run_search
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.scenario import from_dict
 from fedsim.study.tuning.searches.search import load_search
@@ -169,11 +170,7 @@ def replay(lattice: Lattice, search: str, offset: int, order: Sequence[int]) -> 
     scale = Scale(lattice.read([(seen[0], good)], UNTRAINED)[0], 1.0)
     tuner = load_search(search)
     column = LATE if tuner.late_evaluations > 1 else LAST
-    scores: dict[Point, list[float]] = {}
-    while points := tuner.propose(space, scores, BUDGET, scale):
-        runs = [(seen[len(scores.get(point, ()))], point) for point in points]
-        for point, score in zip(points, lattice.read(runs, column), strict=True):
-            scores.setdefault(point, []).append(score)
+    scores = run_search(tuner, space, BUDGET, scale, lambda runs: lattice.read(((seen[k], p) for k, p in runs), column))
     choice = tuner.conclude(space, scores, scale).choice
     accuracy = lattice.average(choice, unseen, TEST)
     gain = accuracy - lattice.average(good, unseen, TEST)
@@ -224,7 +221,7 @@ def main() -> None:
     set_reproducible_numerics()
     torch.set_flush_denormal(True)
     outcomes = [one for lattice in load_lattices() for one in replay_all(lattice, record=options.record)]
-    publish("Replayed searches", tabulate(outcomes), options.save)
+    publish("Short, noisy runs", tabulate(outcomes), options.save)
 
 
 if __name__ == "__main__":
