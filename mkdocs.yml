@@ -62,6 +62,7 @@ nav:
       - start/compare-strategies.md
       - start/plan-a-deployment.md
       - start/test-your-method.md
+      - start/compare-from-python.md
   - concepts.md
   - limitations.md
   - compatibility.md

@@ -103,8 +103,10 @@ def main() -> None:
     """Measure the studies on the command line, or all."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("studies", nargs="*", metavar="STUDY", help=", ".join(STUDIES))
-    for name in parser.parse_args().studies or STUDIES:
-        sys.stdout.write(f"{name}: {measure(STUDIES[name])}\n")
+    parser.add_argument("--set", action="append", default=[], help="change a key of each study")
+    options = parser.parse_args()
+    for name in options.studies or STUDIES:
+        sys.stdout.write(f"{name}: {measure([*STUDIES[name], *options.set])}\n")
         sys.stdout.flush()
 
 

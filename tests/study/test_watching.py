@@ -74,6 +74,25 @@ def test_a_fixed_grid_has_its_leader_before_all_seeds_have_run():
     assert float(leaders[1]["best"]) == pytest.approx(float(leaders[-1]["best"]), abs=0.15)
 
 
+@dataclass(frozen=True)
+class Fragile(FedAvg):
+    def ask(self, state, cohort):
+        if self.server_lr < 1 and cohort.round == 3:
+            raise RuntimeError("too small")
+        return super().ask(state, cohort)
+
+
+@pytest.mark.parametrize("tune", [{}, {"budget": 4}, {"budget": 4, "search": "race"}], ids=["grid", "climb", "race"])
+def test_a_first_trial_that_fails_is_shown_as_failed(tune):
+    seen = []
+    tune = tune | {"grid": {"strategy.server_lr": [0.5, 1]}}
+    run_study(lambda _: seen.append(read_board()["searches"][0]), [Fragile()], tune=tune)
+    assert (seen[0]["failed"], seen[0]["best"]) == (1, "")
+    shown = seen[-1 if "search" in tune else 0]
+    assert any(cell["has_failed"] for cell in shown["cells"])
+    assert seen[-1]["best"]
+
+
 def test_an_interrupted_tuning_leaves_its_files_and_continues():
     ended = []
 

@@ -68,7 +68,7 @@ function board(study, heading) {
   return h("section", { className: "board", "aria-label": `Tuning of ${study.study}` },
     h("div", { className: "title" }, h(heading, {}, `${PHASES[study.state]}: ${study.study}`), h("span", { className: "quiet" }, counts), h("a", { href: trialsAddress(study), "data-key": study.id }, "List the trials")),
     h("p", { className: "meta map-key" }, key("best", "", "a stronger color is better"), key("leader", "", study.state === "finished" ? "chosen" : "leader"),
-      study.state === "running" && key("running", "", "running"), study.state === "running" && key("waiting", "", "waiting"), key("failed", "×", "failed"), h("span", {}, "A click opens a trial.")),
+      study.state === "running" && key("running", "", "running"), study.state === "running" && key("waiting", "", "waiting"), key("failed", "×", "failed"), h("span", {}, "A click opens a trial. Seeds differ in difficulty, so the leader need not have the best mean.")),
     maps);
 }
 

@@ -32,12 +32,13 @@ class _Display:
         self._handle: Any = None
         self._tuning = ""
 
-    def show(self, text: str, _: bool) -> None:
-        # The last lines of the tuning stay above the count of the final runs.
+    def show(self, text: str, is_news: bool) -> None:
+        # The last lines of the tuning stay above the count of the final runs, without their outdated estimate.
         if "\n" in text:
             self._tuning = text
         elif self._tuning:
-            text = f"{self._tuning}\n{text}"
+            heading, _, methods = self._tuning.partition("\n")
+            text = f"{heading.partition(';')[0]}\n{methods}\n{text}"
         text = "\n".join(map(escape_control_characters, text.splitlines()))
         content = {"text/plain": text, "text/html": f"<pre>{escape(text)}</pre>"}
         if self._handle is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
@@ -26,7 +26,7 @@ from fedsim.study.tuning.failures import raise_if_interrupted
 from fedsim.study.tuning.searches.space import Point
 from fedsim.study.tuning.tuning_runs import Trial, TuningProgress
 
-MAX_SHARE = 0.01
+MAX_SHARE = 0.02
 """The share of a study's time that scoring its trials for display may take. Sending them may take as much."""
 ADVANCE_S = 0.5
 """What each may take beyond its share, so that the first trials are shown at once."""
@@ -45,7 +45,8 @@ class WatchedSetting:
 class _Allowance:
     """Keeps a repeated task within `MAX_SHARE` of the time. Time saved during a slow trial serves those that follow."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
         self._began = time.monotonic()
         self._spent_s = 0.0
 
@@ -55,9 +56,9 @@ class _Allowance:
 
     @contextmanager
     def spending(self) -> Iterator[None]:
-        began = time.monotonic()
+        began = self._clock()
         yield
-        self._spent_s += time.monotonic() - began
+        self._spent_s += self._clock() - began
 
 
 class TuningWatch:
@@ -83,8 +84,9 @@ class TuningWatch:
         self._summaries: dict[str, GridSearchResults | None] = dict.fromkeys(settings)
         self._changed: set[str] = set()
         self._maps: dict[tuple[str, str], SearchMap] = {}
-        self._scoring = _Allowance()
-        self._sending = _Allowance()
+        # On a busy machine, waiting for a core is no cost of scoring.
+        self._scoring = _Allowance(time.thread_time)
+        self._sending = _Allowance(time.monotonic)
 
     def begin_batch(self, batch: Sequence[tuple[Point, PlannedRun]]) -> None:
         """Expect the rest of each budget, except of a search that has ended early."""
@@ -190,7 +192,11 @@ class TuningWatch:
             return None
         so_far = replace(progress, grid=replace(progress.grid, request=request), trials=trials)
         so_far.preload_curves()
-        return so_far.summarize()[0]
+        try:
+            return so_far.summarize()[0]
+        except (LookupError, ValueError):
+            # A race cannot conclude before it has all scores of a batch.
+            return progress.summarize()[0] if progress.trials else None
 
     def _note(self, index: int, outcome: RunResult) -> None:
         point, run = self._batch[index]
