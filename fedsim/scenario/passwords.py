@@ -46,6 +46,12 @@ def _restore(node: Node) -> Node:
     return map_children(node, lambda _, child: _restore(child))
 
 
+def remember_passwords(settings: Any) -> None:
+    """Remember the passwords of a scenario that this process has not loaded, but received from another."""
+    for address in _collect_addresses(settings):
+        remember_password(address)
+
+
 def list_masked_addresses(settings: Any) -> list[str]:
     """Return the addresses without their passwords in a scenario, or in a part of it."""
     return [address for address in _collect_addresses(settings) if is_masked(address)]

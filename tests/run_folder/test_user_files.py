@@ -12,8 +12,11 @@ import pytest
 import fedsim
 from fedsim.cli import COMMANDS, main
 from fedsim.core import FedsimError, ScenarioError
+from fedsim.engine.run.model_files import _create_export_folder
 from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.run_folder.discovery import is_run_folder
+from fedsim.run_folder.transfer import read_for_worker, write_from_worker
+from fedsim.run_folder.user_files import find_user_files
 from fedsim.system.owned_files import RECORD_FILE, list_outputs, write_outputs
 from tests.compat.write_files import deploy_rule
 
@@ -258,6 +261,34 @@ def test_files_that_were_added_to_a_run_outlast_it(project):
     assert call("delete run --folders --yes") == 0
     assert are_whole(files)
     assert {path for path in list_files() if path.parts[0] == "run"} == {*files}
+
+
+def test_files_from_a_clusters_worker_replace_only_the_runs(project):
+    remote, local = (fedsim.run("s.yaml", out=name, seed=seed).folder for seed, name in enumerate(["remote", "local"]))
+    scenario = fedsim.scenario.load("s.yaml")
+    files = put("local/code/notes.py", "local/error.log")
+    user_files = find_user_files(local)
+    (remote / "error.log").write_text("Traceback (most recent call last):\n")
+    sent = read_for_worker(remote, remote / "checkpoints", scenario)
+    write_from_worker(local, local / "checkpoints", sent, scenario, user_files)
+    assert are_whole(files)
+    assert (local / "params.npz").read_bytes() == (remote / "params.npz").read_bytes()
+    files[1].unlink()
+    write_from_worker(local, local / "checkpoints", sent, scenario, user_files)
+    assert files[1].read_bytes() == sent.pop("error.log")
+    write_from_worker(local, local / "checkpoints", sent, scenario, user_files)
+    assert not files[1].exists()
+
+
+def test_an_exported_model_stands_beside_the_users_files(caplog):
+    for name, is_written in (("notes.txt", True), ("config.json", False)):
+        target = Path(name, "merged")
+        files = put(target / name)
+        with _create_export_folder(target) as staging:
+            (staging / "config.json").write_text("{}")
+        assert are_whole(files)
+        assert ((target / "config.json").read_text() == "{}") == is_written != ("kept" in caplog.text)
+        assert os.listdir(name) == ["merged"]
 
 
 @pytest.mark.parametrize("words", ["resume run --rounds 4", "run s.yaml --out run --overwrite"])
