@@ -19,7 +19,7 @@ def convert_time_value(value: Any) -> Any:
     """
     # Nobody has a value of pandas unless it is imported.
     pandas = sys.modules.get("pandas")
-    if isinstance(value, getattr(pandas, "Period", ())):
+    if type(value) is getattr(pandas, "Period", None):
         value = value.start_time
     if isinstance(value, date | time):
         return value.isoformat()
