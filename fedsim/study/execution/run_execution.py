@@ -51,6 +51,7 @@ from fedsim.scenario.default_nodes import unset_gpu_nodes
 from fedsim.scenario.hashing import list_current_and_legacy_hashes
 from fedsim.scenario.loading import use_python_objects_as_plugins
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+from fedsim.scenario.passwords import remember_passwords
 from fedsim.scenario.plugins import (
     list_plugins_without_source_file,
     list_python_objects,
@@ -195,7 +196,9 @@ class ExecutableRun:
     def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> ExecutableRun:
         """Make a planned run of a comparison or sweep ready to execute, by assigning it the output folder `folder`."""
         scenario = planned.scenario if overwrite else keep_stored_node_count(folder, planned)
-        return cls(scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=planned.trial is not None)
+        return cls(
+            scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=planned.trial is not None
+        )
 
 
 JobsByIndex = dict[int, ExecutableRun]
@@ -618,6 +621,7 @@ class SequentialScenarioRunner:
     ) -> Suspendable[Run]:
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
+        remember_passwords(scenario)
         data = self.load_data(scenario, inputs)
         common: Any = {
             "signals": self._signals,
