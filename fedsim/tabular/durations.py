@@ -133,7 +133,7 @@ def _split_name(name: str) -> list[str]:
     # Databases turn msPlayed into msplayed.
     units = "|".join([*_CLEAR_WORDS.values(), "min", "hour"])
     glued = rf"(?P<a>{_NOUNS})(?P<b>{units})|(?P<c>{units})(?P<d>{_NOUNS})"
-    words = []
+    words: list[str] = []
     for token in _TOKEN.findall(name):
         if match := re.fullmatch(glued, token):
             words += filter(None, match.groupdict().values())

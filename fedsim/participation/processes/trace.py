@@ -289,8 +289,8 @@ def _choose_stretch(trace: Trace, log: DeviceLog) -> tuple[float, float]:
 
         begin_s, end_s = (log.clock.read_bound(bound, log.last_s) for bound in trace.between)
         for bound in trace.between:
-            if doubt := describe_missing_offset(bound, log.clock.example):
-                warn_about_reading(log.path, f"in `between`, {doubt}")
+            if zone_doubt := describe_missing_offset(bound, log.clock.example):
+                warn_about_reading(log.path, f"in `between`, {zone_doubt}")
         span = f"the log spans {log.clock.describe(log.first_s)} to {log.clock.describe(log.last_s)}"
         span += " (UTC, if its times have offsets)" if log.clock.has_dates else ""
         inside_s = min(end_s, log.last_s) - max(begin_s, log.first_s)

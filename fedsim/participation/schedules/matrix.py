@@ -280,7 +280,8 @@ def _find_client_rows(path: Path, rows: _Rows, world: EnvironmentInfo, ids: Clie
             return np.array([row_of[client] for client in range(count)])
     if len(rows.records) == len(positions):
         world = replace(world, num_clients=len(positions), client_names=whole)
-        return np.argsort(_find_clients(path, rows, world, ids))[np.array(positions) != UNTRAINED]
+        order: Ids = np.argsort(_find_clients(path, rows, world, ids))[np.array(positions) != UNTRAINED]
+        return order
     return np.argsort(_find_clients(path, rows, replace(world, client_names=replace(names, users=None)), ids))
 
 
