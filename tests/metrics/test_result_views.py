@@ -148,7 +148,7 @@ def test_every_panel_has_the_band_that_the_caption_names():
     server = {"kind": "buffered", "buffer": 2, "concurrency": 3}
     result = fedsim.compare("s.yaml", ["fedbuff"], seeds=2, parallel=1, evaluate__clients="all", server=server)
     assert {"virtual_s", "staleness", "percentile of the clients"} <= {panel.x_axis for panel in result.panels}
-    assert {curve.kind for panel in result.panels for curve in panel.curves.values()} == {"range"}
+    assert {curve.kind for panel in result.panels for curve in panel.curves.values()} == {"ci"}
 
 
 @pytest.mark.slow
