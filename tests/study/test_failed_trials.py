@@ -45,6 +45,7 @@ STUDY = {
     "seeds": 1,
 }
 SINGULAR = 'raise ArithmeticError("singular matrix")'
+NON_FINITE = 'return state, sums["update"] * float("nan")'
 
 
 @pytest.fixture
@@ -68,7 +69,7 @@ def read_tuning():
     ("fault", "options", "cause"),
     [
         (SINGULAR, (), "singular matrix"),
-        ('return state, sums["update"] * float("nan")', (), "not finite"),
+        (NON_FINITE, (), "not finite"),
         ("kill(99)", ("--parallel", "2", "--no-lanes"), "SIGKILL"),
     ],
 )
@@ -92,6 +93,12 @@ def test_a_method_whose_first_trials_all_raise_stops_the_study(compare):
     assert (code, said.count("singular matrix")) == (3, 1)
     assert len([*Path("study/tuning").glob("*/scenario.yaml")]) == 2
     assert not Path("study/comparison.json").exists()
+
+
+def test_a_rule_that_overflows_in_all_first_trials_gets_smaller_rates(compare):
+    assert compare(NON_FINITE, limit=0.5)[0] == 0
+    (picked,) = (trial for trial in read_tuning()["tried"] if trial["picked"])
+    assert picked["values"]["strategy.server_lr"] == 0.25
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,8 @@ from fedsim.study.execution.run_execution import PlannedRun
 _MACHINE_CODES = {error.exit_code for error in (CapacityError, ClusterLostError, DiskError, LockedError)}
 _FULL_DISK = os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT)
 """A user's own code may be the first to meet a full disk."""
+_NON_FINITE_UPDATE = "numbers of the update are not finite"
+"""This error has the exit code of an exception, but a sound rule may overflow at rates that are too large."""
 
 Failure = tuple[PlannedRun, RunResult]
 
@@ -55,7 +57,8 @@ def raise_if_broken(runs: Sequence[PlannedRun], outcomes: Sequence[RunResult]) -
 
 
 def _has_raised(outcome: RunResult) -> bool:
-    return outcome.status == "failed" and outcome.exit_code != NonFiniteError.exit_code
+    is_non_finite = outcome.exit_code == NonFiniteError.exit_code or _NON_FINITE_UPDATE in outcome.error
+    return outcome.status == "failed" and not is_non_finite
 
 
 def _raise(failures: Sequence[Failure], advice: str) -> None:
