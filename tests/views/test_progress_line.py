@@ -96,3 +96,13 @@ def test_the_remaining_time_is_within_a_factor_of_two(start_s, runs, tmp_path, m
     for left, text in judged:
         *minutes, seconds = map(int, re.search(r"about ([\d:]+)( s)? left", text)[1].split(":"))
         assert left / 2 <= 60 * sum(minutes) + seconds <= 2 * left
+
+
+def test_no_time_is_shown_while_a_waiting_method_has_not_been_timed(tmp_path):
+    reports = []
+    progress = Progress(reports.append, 0)
+    for index, method in enumerate("aabb"):
+        progress.add(tmp_path / str(index), 10, resumes=False, method=(method,))
+    for index in range(3):
+        progress.finish(tmp_path / str(index))
+    assert ["left" in text for text in reports] == [False, False, True]

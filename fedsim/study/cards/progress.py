@@ -141,6 +141,9 @@ class Progress:
         """Return the remaining time, or None while it would not rest on finished runs."""
         if self._first_seen is None or not any(run.is_finished for run in self._runs.values()):
             return None
+        # Runs train in groups, so a slow method may wait until the others have ended.
+        if any(run.kind.method not in self._round_s for run in self._runs.values()):
+            return None
         began, done_before = self._first_seen
         round_s = {method: min(measured) for method, measured in self._round_s.items() if measured}
         work = _weigh(done - done_before, round_s)
