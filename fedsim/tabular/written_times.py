@@ -135,9 +135,10 @@ def _read_against_numbers(text: str, scale: TimeScale) -> float:
         if scale.holds(calendar):
             raise _build_ambiguity(text, _describe(seconds), f"the Unix time {_describe(number * unit_s)}")
         return number
-    # Beside times of 2024, the number 2025 is far off, but the year is near.
+    # Beside times of 2024, the number 2025 is far off, but the year is near. A distant year may be an open bound.
     has_dates = scale.first * unit_s >= _MIN_UNIX_S
-    if has_dates and scale.holds(calendar, 30 * YEAR / unit_s):
+    is_far_off = number < scale.first / 10
+    if has_dates and (is_far_off or scale.holds(calendar, 30 * YEAR / unit_s)):
         return calendar
     return number
 

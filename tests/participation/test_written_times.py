@@ -95,6 +95,13 @@ def test_a_value_of_the_column_is_that_time(column):
     assert len(keep(list(times[[100, 110]]), time_unit=unit).start_s) == 10
 
 
+def test_distant_years_are_years_beside_unix_times():
+    save(UNIX)
+    years = keep([1980, 2100])
+    dates = keep(["1980-01-01", "2100-01-01"])
+    assert (years.begin_s, years.until_s) == (dates.begin_s, dates.until_s)
+
+
 def test_a_year_in_data_from_before_1970_is_a_year_unless_the_run_is_stored():
     save([f"{year}-06-15" for year in range(1960, 2025)])
     assert count_test_rows(2020) == 5
