@@ -49,7 +49,8 @@ _WORDS_OF_0_10 = {
     "h": "h|hrs?|hours",
     "d": "d|days",
 }
-_NOUNS = "duration|elapsed|length|session|online|played|time|total|uptime|runtime"
+_NOUNS = "(?:duration|elapsed|length|session|online|played|play|watch|trip|active|usage|time|total|uptime|runtime)+"
+_KINDS_OF_HOURS = ("after", "business", "office", "opening", "peak", "working")
 _TOKEN = re.compile(r"[^\W\d_]+|\d+|[(\[{]|[)\]}]")
 
 _NUMBER = r"\d+(?:[.,]\d+)?"
@@ -96,6 +97,9 @@ def find_unit(name: str) -> NamedUnit:
         is_stated = before in ("(", "[", "{", "in")
         # As in `last_7_days` and `minutes_per_day`, the word describes a period.
         is_period = before.isdigit() or before == "per"
+        # An `after_hours_duration` may be in any unit.
+        if word == "hours" and before in _KINDS_OF_HOURS and after:
+            is_period = True
         unit = _match(_CLEAR_WORDS, word)
         if is_stated or not after:
             unit = unit or _match(_FINAL_WORDS, word)

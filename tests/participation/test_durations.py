@@ -60,7 +60,7 @@ NAMES = {
     7200e3: ["ms_played", "msPlayed", "msplayed", "duration_msec", "min_duration_ms", "Milli Seconds", "DURATION_MS"],
     7200: ["secs_online", "duration (s) total", "user's seconds", "s_online"],
     120: ["duration_min", "minutes_online", "Time (min) online", "minutes_per_day", "minutes_last_7_days", "Minuten"],
-    2: ["Duration (hour)", "hoursOnline", "length_in_h_rounded", "hrs"],
+    2: ["Duration (hour)", "hoursOnline", "length_in_h_rounded", "hrs", "watchtimehours", "working_hours"],
     1 / 12: ["days_online", "Duration (day)"],
 }
 
@@ -78,6 +78,7 @@ def test_a_unit_is_found_anywhere_in_the_name(name, length, caplog):
             (name, 7200)
             for name in ("min_duration", "duration_m", "us_session", "duration_day", "hour_total", "months")
         ),
+        ("after_hours_duration", 7200),
         ("duration_24h", 2),
         ("duration_ms_min", 120),
     ],
