@@ -6,7 +6,6 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.tuning import describe_verdict
 from tests.docs.test_pages import ROOT, read_code_blocks
 
 SCENARIO = ROOT / "scenarios" / "first-comparison.yaml"
@@ -23,8 +22,8 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
     shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", table)]
     # Another processor may classify a few test examples differently.
     assert study.table.test_accuracy.tolist() == pytest.approx(shown, abs=0.002)
-    verdicts = [row.rpartition("  ")[2] for row in table.splitlines()[2:7]]
-    assert verdicts == [describe_verdict(study.tuning, label) for label in study.table.index]
+    margins = [float(row.rpartition("  ")[2]) for row in table.splitlines()[2:7]]
+    assert margins == pytest.approx([*study.tuning.margins.values()], abs=0.002)
 
     variances = pd.read_csv(study.folder / "comparison.csv").sampling_variance_second_half
     assert (variances[[1, 3]] / variances[0]).tolist() == pytest.approx([1 / 3, 3], rel=0.1)

@@ -11,7 +11,7 @@ A non-finite value marks a run that failed or diverged, and is ignored. `count` 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import ceil, comb, isnan, nan, sqrt
 
@@ -100,9 +100,8 @@ def allow_for_tuning(difference: PairedDifference, own: float, other: float, bet
     """
     if better is None or not (own or other):
         return difference
-    if better == "higher":
-        return TunedDifference(*astuple(difference), down=other, up=own)
-    return TunedDifference(*astuple(difference), down=own, up=other)
+    down, up = (other, own) if better == "higher" else (own, other)
+    return TunedDifference(**vars(difference), down=down, up=up)
 
 
 def is_within_margin(difference: PairedDifference) -> bool:

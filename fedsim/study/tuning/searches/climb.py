@@ -13,7 +13,7 @@ The budget only ends this sequence, so a larger budget repeats no run. No thresh
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from math import inf, isfinite, isnan, sqrt
 from statistics import fmean
 
@@ -42,7 +42,7 @@ class Climb(Search):
             take_new(space, scores, _walk(space, scores, scale), room)
             or take_new(space, scores, _list_promising(space, scores, fit), room)
             or _list_rivals(scores, fit)[:left]
-            or take_new(space, scores, _look_further(space, _rank(scores, fit)), room)
+            or take_new(space, scores, _look_further(space, scores, fit, scale), room)
         )
 
     def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
@@ -119,7 +119,12 @@ def _list_rivals(scores: Scores, fit: Fit[Point]) -> list[Point]:
     return [point for point in rivals if len(scores[point]) == fewest < MAX_SEEDS]
 
 
-def _look_further(space: Space, ranked: Sequence[Point]) -> Iterator[Point]:
-    yield from space.list_along_ridge(ranked[0], COARSE)
-    for point in ranked[1:]:
-        yield from space.list_near(point)
+def _look_further(space: Space, scores: Scores, fit: Fit[Point], scale: Scale) -> Iterator[Point]:
+    """Yield points that are worth a spare run. The neighbors of a point that hardly learned are not."""
+    leader, *others = _rank(scores, fit)
+    yield from space.list_along_ridge(leader, COARSE)
+    best = scale.measure_progress(fit.means.get(leader, -inf))
+    for point in others:
+        is_hopeless = point not in fit.means or (best > 0 and scale.measure_progress(fit.means[point]) < best / 2)
+        if not is_hopeless:
+            yield from space.list_near(point)
