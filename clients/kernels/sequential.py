@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -95,7 +95,7 @@ class SequentialKernel:
         text: TextParts | None = None,
         has_fast_dropout: bool = False,
     ) -> None:
-        self._dropout = FastDropout if has_fast_dropout else nullcontext
+        self._dropout: Callable[[], AbstractContextManager[object]] = FastDropout if has_fast_dropout else nullcontext
         self._text = text
         self._hook_runner = hook_runner
         self._module = module.to(device)
