@@ -321,10 +321,14 @@ def _megabytes(results: Results, label: str) -> str:
     return choose_digits(mean).format(mean) if isfinite(mean) else ""
 
 
-def describe_margin(method: Method, catalog: MetricCatalog, metrics: Collection[str] = ()) -> str:
+def describe_margin(
+    method: Method, catalog: MetricCatalog, metrics: Collection[str] = (), in_percent: Collection[str] = ()
+) -> str:
     """Return a method's tuning margin, with its metric unless that is the only one shown, or else why it has none."""
     if (margin := method.margin) is not None:
         text = choose_digits(margin.value, catalog.define(margin.metric)).format(margin.value)
+        if margin.metric in in_percent:
+            text = f"{100 * margin.value:.1f} points"
         return text if {*metrics} <= {margin.metric} else f"{text} ({catalog.get_title(margin.metric)})"
     preparation = method.preparation or Preparation()
     if not preparation.trials or preparation.verdict in (ALL_DIVERGED, NOT_LEARNED):

@@ -465,7 +465,9 @@ def _name_cells_within_margin(table: MainTable) -> Iterator[str]:
     for row, cells in zip(table.rows, table.cells, strict=True):
         for column, cell in zip(table.columns, cells, strict=True):
             if cell.is_significant and cell.is_within_margin:
-                yield ", ".join((*row, *column.place))
+                keys = *table.row_keys, *table.column_keys
+                place = zip(keys, (*row, *column.place), strict=True)
+                yield " at ".join(value if key == METHOD else format_key_value(key, value) for key, value in place)
 
 
 def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str]:

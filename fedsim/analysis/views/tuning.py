@@ -25,7 +25,9 @@ def list_preparations(settings: Settings) -> dict[str, Preparation]:
     return {name: one.preparation for name, one in _list_prepared_methods(settings).items() if one.preparation}
 
 
-def build_choices_table(settings: Settings, *, with_verdicts: bool = False) -> Table | None:
+def build_choices_table(
+    settings: Settings, *, with_verdicts: bool = False, in_percent: Collection[str] = ()
+) -> Table | None:
     """Return each method's trials, chosen values and tuning margin, or None if none was tuned."""
     methods = _list_prepared_methods(settings)
     prepared = list_preparations(settings)
@@ -42,7 +44,7 @@ def build_choices_table(settings: Settings, *, with_verdicts: bool = False) -> T
         "chosen": [one.trials[0]["values"] if one.trials else "" for one in prepared.values()],
     }
     catalog = read_catalog(run.row.summary for results in settings.values() for run in results.runs.runs)
-    margins = [describe_margin(method, catalog) for method in methods.values()]
+    margins = [describe_margin(method, catalog, in_percent=in_percent) for method in methods.values()]
     # Without a margin, only the verdict shows that a choice lies at the edge of its grid.
     if with_verdicts or UNKNOWN in margins:
         columns["verdict"] = [one.verdict for one in prepared.values()]
