@@ -130,4 +130,4 @@ def _repeats_masks(module: nn.Module, loss: Loss, x: Tensor, y: Tensor, uses_bac
                 module.zero_grad()
     if _redispatch is None:
         return not backward.draws
-    return backward.draws <= forward.draws
+    return bool(backward.draws <= forward.draws)

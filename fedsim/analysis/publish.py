@@ -345,7 +345,7 @@ def _list_outcomes(item: Any) -> list[RunResult]:
         return [item]
     if hasattr(item, "folder") and hasattr(item, "summary") and hasattr(item, "status"):
         return [RunResult(Path(item.folder), item.status, item.summary)]
-    parts = getattr(item, "entries", None) or getattr(item, "points", ())
+    parts = getattr(item, "entries", None) or getattr(item, "points", None) or ()
     return [part.outcome for part in parts if isinstance(getattr(part, "outcome", None), RunResult)]
 
 

@@ -283,7 +283,7 @@ class ClusteredFLStrategy(ServerStrategy, ConstantDuringRun):
             if not weights.sum():
                 continue
             mean = np.zeros(len(state.params))
-            for row, share in zip(rows, weights / weights.sum(), strict=True):
+            for row, share in zip(rows.tolist(), weights / weights.sum(), strict=True):
                 mean += share * (starts[row].astype(np.float64) + changes[row])
             params = state.params.copy()
             params[averaged] = mean[averaged]

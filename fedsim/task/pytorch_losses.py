@@ -67,7 +67,7 @@ def create_pytorch_loss(target: Any, name: str, options: Mapping[str, Any]) -> A
 
     module = target
     if not isinstance(target, torch.nn.Module):
-        cls = target if isinstance(target, type) else getattr(torch.nn, name)
+        cls: Any = target if isinstance(target, type) else getattr(torch.nn, name)
         # A subclass with its own constructor may expect lists.
         if cls.__init__.__module__ == _MODULE:
             options = {key: value for key, value in options.items() if value is not None}
@@ -130,7 +130,8 @@ def has_weighted_mean(loss: Loss | None) -> bool:
     mean = find_mean_loss(loss)
     if mean is not None:
         return mean.is_cross_entropy and mean.module.weight is not None
-    return isinstance(loss, ClassOptions) and loss.class_weights is not None
+    options: object = loss
+    return isinstance(options, ClassOptions) and options.class_weights is not None
 
 
 def translate_loss(loss: Loss, targets: TargetSpec, *, has_class_axis: bool = False) -> Loss:

@@ -152,7 +152,7 @@ class TargetCosts:
         frame = pd.DataFrame(records, columns=["setting", "method", "seed", "reached", *Cost._fields])
         is_unmeasured = [seed in row.unmeasured_seeds for row in self.rows for seed in row.costs]
         if any(is_unmeasured):
-            frame["reached"] = frame["reached"].astype("boolean").mask(is_unmeasured)
+            frame["reached"] = frame["reached"].astype("boolean").mask(pd.Series(is_unmeasured))
         return frame.round({"bytes": 0}).astype({"rounds": "Int64", "bytes": "Int64"})
 
 

@@ -77,6 +77,7 @@ def tabulate(table: MainTable) -> Table:
     for index, key in enumerate(table.row_keys):
         title = "Method" if key == METHOD else shorten_key(key)
         columns.insert(index, ([*blank, title], [row[index] for row in table.rows]))
+    in_percent = {column.measure.metric for column in table.columns if column.scale == 100}
     return Table(
         title=table.notes[0],
         header=tuple(headings[-1] for headings, _ in columns),
@@ -84,7 +85,7 @@ def tabulate(table: MainTable) -> Table:
         notes=tuple(table.notes[1:]),
         stub=len(table.row_keys),
         outer=tuple(tuple(headings[:-1]) for headings, _ in columns),
-        appendix=build_choices_table(table.settings),
+        appendix=build_choices_table(table.settings, in_percent=in_percent),
     )
 
 

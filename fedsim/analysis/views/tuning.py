@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import replace
 
 from fedsim.analysis.results.facts import UNKNOWN, Settings, describe_margin

@@ -145,7 +145,7 @@ def _list_spent_options(scenario: Scenario, round: int) -> dict[str, str]:
     """Return the options that act only in a phase which has ended by `round`, each with its reason."""
     strategy = scenario.strategy
     begins = f"and the branch begins after round {round}"
-    if isinstance(strategy, Clustered) and strategy.after < round:
+    if isinstance(strategy, Clustered) and strategy.after is not None and strategy.after < round:
         keys = ("strategy.after", "strategy.clusters", "strategy.distance")
         return dict.fromkeys(keys, f"clients are clustered only in round {strategy.after + 1}, {begins}")
     if isinstance(strategy, FedSteer) and strategy.selection_rounds <= round:

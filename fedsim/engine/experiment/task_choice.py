@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
+from typing import Any
 
 import numpy as np
 import torch
@@ -254,7 +255,8 @@ class TaskChoice:
         if (output := self.run_model(loss)) is not None:
             axes = find_class_axes(output.shape, self.trial_batch[1].shape, self._class_axis)
             count = max(count, output.shape[axes[0] if axes else -1])
-        return replace(loss, class_weights=compute_balanced_weights(self.data, count))
+        changes: dict[str, Any] = {"class_weights": compute_balanced_weights(self.data, count)}
+        return replace(loss, **changes)
 
     def _adapt_loss(self) -> Loss:
         targets = self._targets
@@ -332,9 +334,10 @@ class TaskChoice:
 
     def _check_keys(self) -> None:
         targets = self._targets
-        if isinstance(self._given.loss, ClassOptions):
-            raise_first_problem("task.loss", self._given.loss.find_problems())
-        ignores_label = find_ignore_index(self.scenario.task and self.scenario.task.loss) is not None
+        options: object = self._given.loss
+        if isinstance(options, ClassOptions):
+            raise_first_problem("task.loss", options.find_problems())
+        ignores_label = self.scenario.task is not None and find_ignore_index(self.scenario.task.loss) is not None
         if (self._given.ignore_index is not None or ignores_label) and not isinstance(self.data, Partitioned):
             advice = "return -100 as an unknown target, and give the data the attribute `has_masked_targets = True`"
             raise ScenarioError(f"task.ignore_index: cannot change data that is generated on demand; {advice}")

@@ -28,7 +28,7 @@ _TRIAL_EXAMPLES = 32
 def find_unused_parameter_warnings(experiment: Experiment) -> Iterator[tuple[str, str]]:
     """Yield a (scenario key, warning) that names them. A method that freezes parameters does not count."""
     scenario = experiment.scenario
-    loss = experiment.task and experiment.task.loss
+    loss = None if experiment.task is None else experiment.task.loss
     if loss is None or not scenario.model.is_custom_module or not scenario.client.uses_built_in_training:
         return
     # A user's method may reach any parameter.

@@ -138,7 +138,7 @@ def _list_first_rounds(config: object) -> dict[str, int]:
             return {"period": config.period}
         case Staircase():
             return {"period": (config.period + 1) // 2 + 1}
-        case Clustered():
+        case Clustered() if config.after is not None:
             return {"after": config.after + 1}
         case AsynchronousGossip():
             return {"interval": config.interval[0]}
