@@ -3,6 +3,7 @@
 SCENARIO_FILE = "scenario.yaml"
 METADATA_FILE = ".run.json"
 DEPLOYMENT_FILE = "deployment.json"
+REPLAY_FILE = "replay.yaml"
 """What a Flower deployment has in place of the scenario and the metadata."""
 INITIAL_MODEL_FILE = "initial.safetensors"
 """A deployment's model before round 1."""

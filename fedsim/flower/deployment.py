@@ -28,11 +28,12 @@ from safetensors.numpy import load as from_safetensors
 from safetensors.numpy import save as to_safetensors
 
 from fedsim.core import Population, ScenarioError
+from fedsim.core.addresses import hide_address_password
 from fedsim.core.config.input_files import iterate_input_files, resolve_path
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.errors import NoCheckpointError
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, INITIAL_MODEL_FILE, PARAMS_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, INITIAL_MODEL_FILE, PARAMS_FILE, REPLAY_FILE
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
@@ -46,6 +47,7 @@ from fedsim.run_folder.previous_run import describe_scenario_differences
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, find_parent_container, scenario_hash, to_mapping
 from fedsim.scenario.plugins import find_plugins
+from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import ServerState
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
 from fedsim.system.owned_files import write_outputs
@@ -53,7 +55,6 @@ from fedsim.system.owned_files import write_outputs
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE = DEPLOYMENT_FILE
 SCHEDULE_FILE = "schedule.npz"
-REPLAY_FILE = "replay.yaml"
 GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
 AVERAGE = "#average"
@@ -177,7 +178,8 @@ class Deployment:
 
     def begin(self, initial: Arrays) -> None:
         """Write the settings and the initial model."""
-        atomic_write(self.path / SETTINGS_FILE, json.dumps(self.settings, indent=1).encode())
+        settings = map_addresses(self.settings, hide_address_password)
+        atomic_write(self.path / SETTINGS_FILE, json.dumps(settings, indent=1).encode())
         atomic_write(self.path / INITIAL_MODEL_FILE, to_safetensors(initial))
 
     def save_graph(self, edges: ListedEdges) -> None:
@@ -282,7 +284,7 @@ class Deployment:
             "seed": self.scenario.seed,
             "rounds": self.rounds,
             "participation": {"kind": "schedule", "file": SCHEDULE_FILE},
-            "strategy": rule,
+            "strategy": map_addresses(rule, hide_address_password),
         }
         if "server" in sections:
             replay["server"] = sections["server"]

@@ -12,6 +12,7 @@ import yaml
 from fedsim.core.addresses import hide_address_password, is_address, is_masked, remember_password, restore_password
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.run_files import REPLAY_FILE
 from fedsim.scenario.serialization import map_addresses
 from fedsim.scenario.tree_walking import map_children
 from fedsim.scenario.yaml_tree import ListNode, MappingNode, Node, ScalarNode
@@ -20,11 +21,11 @@ MAX_FILE_BYTES = 2**20
 
 
 def exchange_passwords(tree: MappingNode) -> MappingNode:
-    """Remember the passwords in a scenario. If it is a stored one, return it with those that are known."""
+    """Remember the passwords in a scenario. Return it with the known ones that its stored parts lack."""
     addresses = [*_list_addresses(tree)]
     for address in addresses:
         remember_password(address)
-    if not is_loading_saved_scenario() or not any(map(is_masked, addresses)):
+    if not any(map(is_masked, addresses)):
         return tree
     restored = _restore(tree)
     assert isinstance(restored, MappingNode)
@@ -41,9 +42,14 @@ def _list_addresses(node: Node) -> Iterator[str]:
 
 
 def _restore(node: Node) -> Node:
-    if isinstance(node, ScalarNode) and is_masked(node.value):
+    if isinstance(node, ScalarNode) and is_masked(node.value) and _is_stored(node):
         return ScalarNode(restore_password(str(node.value)), node.location)
     return map_children(node, lambda _, child: _restore(child))
+
+
+def _is_stored(node: ScalarNode) -> bool:
+    # A new scenario extends the replay file of a deployment.
+    return is_loading_saved_scenario() or Path(node.location.file or "").name == REPLAY_FILE
 
 
 def remember_passwords(settings: Any) -> None:

@@ -10,11 +10,13 @@ from flwr.app import Array, ArrayRecord, ConfigRecord
 
 import fedsim
 from fedsim.cli import main
+from fedsim.core import addresses
 from fedsim.core.errors import LockedError, NoCheckpointError, ScenarioError
 from fedsim.run_folder.discovery import find_source_run
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from tests.flower.superlink import CENTERS, SIZES, SuperLink, deploy, descend, read_cohorts, read_column, read_files
+from tests.metrics.test_secrets import PLUGINS, SECRET
 from tests.service.conftest import listening
 
 COHORTS = [[0, 1], [1, 2], [], [0], [0, 1, 2], [2]]
@@ -72,6 +74,27 @@ def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options,
         assert deployed["sampling_variance"] == replayed["sampling_variance"]
     elif options.get("probabilities", "estimated") == "estimated":  # Both then use the observed rates.
         assert deployed["sampling_variance"]["mean"] == pytest.approx(replayed["sampling_variance"]["mean"], rel=1e-4)
+
+
+def test_no_file_keeps_the_secret_of_an_option_and_the_replay_finds_it(out, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rule.py").write_text(PLUGINS)
+    url = f"https://me:{SECRET}@example.invalid/a"
+    options = {"source": url, "start": {"train_config": ConfigRecord({"data": url})}}
+    follow_cohorts(out, 1, "./rule.py:Mine", **options)
+    follow_cohorts(out, 2, "./rule.py:Mine", first=2, **options)
+    assert [file for file in tmp_path.rglob("*") if file.is_file() and SECRET.encode() in file.read_bytes()] == []
+    scenario = {
+        "extends": "deployed/replay.yaml",
+        "data": {"dataset": "quadratic", "centers": CENTERS.tolist()},
+        "model": {"name": "point", "init": [0.0] * 3},
+    }
+    (tmp_path / "mine.yaml").write_text(json.dumps(scenario))
+    assert fedsim.scenario.load("mine.yaml").strategy.source == url
+    monkeypatch.setattr(addresses, "_given", {})
+    assert fedsim.scenario.load("mine.yaml").strategy.source == url.replace(SECRET, "***")
+    monkeypatch.setenv("MY_SOURCE", url)
+    assert fedsim.scenario.load("mine.yaml").strategy.source == url
 
 
 def test_names_keep_their_places_after_a_resume(out):
