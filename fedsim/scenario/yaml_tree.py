@@ -249,7 +249,7 @@ def plugin_object_to_yaml_mapping(plugin: PythonObjectInScenario, location: Sour
         field_values = {
             f.name: _to_builtin_types_recursively(getattr(target, f.name))
             for f in fields(target)
-            if f.init and f.name != key
+            if f.init and f.name != key and not f.metadata.get("internal")
         }
         nested_plugins = {
             name: ScalarNode(PythonObjectInScenario(field_values[name]), location)

@@ -331,6 +331,15 @@ def test_a_subclass_keeps_its_own_options_of_these_names():
     assert Binary().compute_batch_mean(output[:, 0], y) == Bce().compute_batch_mean(output[:, 0], y)
 
 
+@pytest.mark.parametrize("base", [TokenCrossEntropy, Bce])
+def test_a_scenario_refuses_a_subclass_that_is_not_callable(base):
+    class Own(base):
+        pass
+
+    with pytest.raises(ScenarioError, match=r"task\.loss\.kind"):
+        fedsim.run({"name": "own", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "task": {"loss": Own()}})
+
+
 DP_SGD = {"kind": "dp_sgd", "clip": 1.0, "noise": 1.0}
 EACH_EXAMPLE = {"kind": "torch.nn:CrossEntropyLoss", "weight": WEIGHTS, "reduction": "none"}
 
