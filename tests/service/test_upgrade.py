@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean
 
@@ -35,7 +36,7 @@ __all__ = ["command", "roles", "unpack"]
 pytestmark = pytest.mark.slow
 on_postgresql = pytest.mark.needs("postgresql")
 
-COMMITS = {"0.8": "5fb60a85", "0.9": "98d56dd9"}
+COMMITS = {"0.8": "5fb60a85", "0.9": "98d56dd9", "0.10": "b6c48cce"}
 LATER_TABLES = "fedsim_blocks, fedsim_heartbeats, fedsim_receipts, fedsim_plans, fedsim_deleted"
 TUNED = {
     "name": "toy",
@@ -54,6 +55,11 @@ deleted, *kept = (entry.outcome.summary for entry in study.entries)
 assert fedsim.cli.main(["delete", deleted["folder"], "--yes"]) == 0
 with open("summaries.json", "w") as file:
     json.dump([deleted, *kept], file)
+"""
+OLD_SERVICE = """
+import sys, fedsim, fedsim.cli
+assert fedsim.__version__.startswith(sys.argv[1]) and "source" in fedsim.__file__
+fedsim.cli.main(["serve", "--store", "lab/lab.db", "--port", "0"])
 """
 
 
@@ -87,21 +93,41 @@ def list_trials():
     return trials
 
 
+def prepare_release(release):
+    """Return an environment in which Python imports an earlier release."""
+    source = Path("source").absolute()
+    source.mkdir()
+    check_out(COMMITS[release], source, builds_library=False)
+    return os.environ | {"PYTHONPATH": str(source)}
+
+
+@contextmanager
+def serving_release(release):
+    Path("lab").mkdir()
+    words = [sys.executable, "-c", OLD_SERVICE, release]
+    with subprocess.Popen(words, env=prepare_release(release), stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield re.search(r"http://[\d.:]+", process.stdout.readline())[0]
+        finally:
+            process.terminate()
+
+
 @pytest.mark.full
 @pytest.mark.timeout(1200)
 @pytest.mark.needs("postgresql", "nginx", "openssl")
 @pytest.mark.parametrize("release", COMMITS)
 def test_a_lab_upgrades(release, roles, tmp_path, monkeypatch, caplog):
-    source = tmp_path / "source"
-    source.mkdir()
-    check_out(COMMITS[release], source, builds_library=False)
     scenario = json.dumps(TUNED | {"metrics": {"store": roles.owner}})
-    environment = os.environ | {"PYTHONPATH": str(source)}
+    environment = prepare_release(release)
     subprocess.run([sys.executable, "-c", OLD_LAB, release, scenario], env=environment, check=True)
     roles.grant()
     deleted, *kept = json.loads(Path("summaries.json").read_text())
     trials = list_trials()
-    assert {*fedsim.load("runs/study").run} == {summary["run"] for summary in kept}
+    with monkeypatch.context() as patch:
+        # Since 0.10, a run's files lack the password of the database, which alone knows the deleted run.
+        if release not in ("0.8", "0.9"):
+            patch.setenv("PGPASSWORD", PASSWORD)
+        assert {*fedsim.load("runs/study").run} == {summary["run"] for summary in kept}
     assert (deleted["folder"] in caplog.text) == (release == "0.8")
     shutil.rmtree("runs")
 
@@ -116,6 +142,28 @@ def test_a_lab_upgrades(release, roles, tmp_path, monkeypatch, caplog):
             untuned = {key: value for key, value in TUNED.items() if key != "tune"}
             kept.append(fedsim.run(untuned, seed=len(kept), metrics={"store": roles.member}).summary)
             assert_served(url, kept, trials)
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("quick_studies")
+def test_a_service_of_the_last_release_receives_a_tuned_study(caplog):
+    with serving_release("0.10") as url:
+        scenario = TUNED | {"metrics": live(url), "compare": [{"name": "fedavg", "label": "Mine"}, "fedvarp"]}
+        study = fedsim.compare(scenario, seeds=2, parallel=1, out="runs/study")
+        summaries = [entry.outcome.summary for entry in study.entries]
+        trials = list_trials()
+        table = fedsim.table("runs/study", metric="test_accuracy")
+        shutil.rmtree("runs")
+        assert_served(url, summaries, trials)
+        assert fedsim.table(url, metric="test_accuracy").equals(table)
+    assert "Mine" in table.to_string()
+    assert not [record for record in caplog.records if record.name.startswith("fedsim.store")]
+
+    # The earlier release has stored the maps without knowing them.
+    with Store("lab/lab.db") as store, listening(store, AccessRules(TOKEN)) as url:
+        (tuned,) = get(url, "tuning")
+        assert (tuned["state"], tuned["done"]) == ("finished", len(trials))
+        assert [search["done"] for search in get(url, f"tuning/{tuned['id']}")["searches"]] == [2, 2]
 
 
 @pytest.mark.usefixtures("quick_studies")
