@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import MISSING
 from functools import wraps
 from inspect import isfunction
 from typing import Any
 
 from fedsim.compat.descriptors import HiddenField, HiddenHelper
-from fedsim.compat.name_clashes import is_earlier_helper, is_unrelated_field
+from fedsim.compat.name_clashes import HIDDEN_OPTIONS, is_earlier_helper, is_unrelated_field
 from fedsim.compat.signatures import list_users_members
 from fedsim.compat.type_hints import get_annotations, signature
 
 log = logging.getLogger("fedsim")
+
+_LOSS_OPTIONS = frozenset(HIDDEN_OPTIONS["Bce"] + HIDDEN_OPTIONS["ClassOptions"])
 
 
 def guard_added_members(base: type[Any], names: Collection[str]) -> None:
@@ -38,19 +40,32 @@ def _adapt(cls: type, names: Collection[str]) -> None:
     for one in reversed(cls.__mro__):
         if not one.__module__.startswith("fedsim."):
             annotations |= get_annotations(one)
+    for name in _LOSS_OPTIONS.intersection(names).difference(members, annotations):
+        if _is_set_by_constructor(members, name):
+            base = next(base for base in cls.__mro__ if name in vars(base))
+            type.__setattr__(cls, name, HiddenField(base, name, MISSING))
     for name, member in (dict.fromkeys(annotations, MISSING) | members).items():
         if isinstance(member, HiddenHelper) or (name not in names and f"{name}()" not in names):
             continue
         base = next(base for base in cls.__mro__ if base.__module__.startswith("fedsim.") and name in vars(base))
         if name in names and name in annotations:
             if is_unrelated_field(cls, base, name, member, str(annotations[name])):
-                type.__setattr__(cls, name, HiddenField(base, name, member))
+                is_constant = "ClassVar" in str(annotations[name]) and name in _LOSS_OPTIONS and member is not MISSING
+                descriptor = HiddenHelper if is_constant else HiddenField
+                type.__setattr__(cls, name, descriptor(base, name, member))
         elif name in names and is_earlier_helper(cls, base, name, member):
             type.__setattr__(cls, name, HiddenHelper(base, name, member))
         elif f"{name}()" in names and isfunction(member):
             expected = getattr(base, name)
             if len(signature(member).parameters) < len(signature(expected).parameters):
                 type.__setattr__(cls, name, _drop_added_arguments(member, expected))
+
+
+def _is_set_by_constructor(members: Mapping[str, Any], name: str) -> bool:
+    # A frozen class sets an attribute with `object.__setattr__`, which takes the name as a string.
+    methods = (members.get("__init__"), members.get("__post_init__"))
+    written = (one for one in methods if isfunction(one) and one.__code__.co_filename != "<string>")
+    return any(name in one.__code__.co_consts for one in written)
 
 
 def _drop_added_arguments(override: Callable[..., Any], expected: Callable[..., Any]) -> Callable[..., Any]:

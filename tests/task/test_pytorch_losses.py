@@ -3,6 +3,7 @@
 import logging
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -329,6 +330,32 @@ def test_a_subclass_keeps_its_own_options_of_these_names():
     assert (Tokens().label_smoothing, Binary().pos_weight) == (0.5, 3.0)
     assert Tokens().compute_batch_mean(output, y) == TokenCrossEntropy().compute_batch_mean(output, y)
     assert Binary().compute_batch_mean(output[:, 0], y) == Bce().compute_batch_mean(output[:, 0], y)
+
+
+def test_a_subclass_keeps_its_own_attributes_of_these_names():
+    class Tokens(TokenCrossEntropy):
+        label_smoothing: ClassVar[float] = 0.5
+
+    @dataclass(frozen=True, kw_only=True)
+    class Binary(Bce):
+        ratio: float = 0.25
+
+        def __post_init__(self):
+            object.__setattr__(self, "pos_weight", 1 / self.ratio)
+
+    @dataclass(frozen=True, kw_only=True)
+    class Plain(Bce):
+        pass
+
+    class Child(Plain):
+        pass
+
+    output, y = torch.tensor(IMAGES[:2, 0]), torch.ones(2, 8, dtype=torch.int64)
+    assert (Tokens().label_smoothing, replace(Binary(), ratio=0.5).pos_weight) == (0.5, 2.0)
+    assert Tokens().compute_batch_mean(output, y) == TokenCrossEntropy().compute_batch_mean(output, y)
+    logits = output[:, 0]
+    assert Binary().compute_batch_mean(logits, y) == Bce().compute_batch_mean(logits, y)
+    assert Child(pos_weight=3).compute_batch_mean(logits, y) == Bce(pos_weight=3).compute_batch_mean(logits, y)
 
 
 @pytest.mark.parametrize("base", [TokenCrossEntropy, Bce])
