@@ -11,7 +11,9 @@ import re
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from fedsim.core.run_files import (
@@ -97,7 +99,22 @@ def read_for_worker(folder: Path, checkpoints: Path, worker_scenario: Scenario) 
     files = {name: path.read_bytes() for name, path in _list_files(folder, checkpoints).items()}
     if SUMMARY_FILE in files:
         files[SUMMARY_FILE] = hide_passwords(files[SUMMARY_FILE].decode(errors="replace")).encode()
+        if checkpoints != folder / CHECKPOINT_FOLDER:
+            files[SUMMARY_FILE] = _add_checkpoint_checksums(files)
     return files | _replace_sections(files, worker_scenario)
+
+
+def _add_checkpoint_checksums(files: Mapping[str, bytes]) -> bytes:
+    """Return the summary with the checkpoints from `checkpoint.path`, lest the worker take them for a user's."""
+    with suppress(ValueError, LookupError, TypeError, AssertionError), TemporaryDirectory(prefix="fedsim-") as folder:
+        summary = json.loads(files[SUMMARY_FILE])
+        for name, content in files.items():
+            if name.startswith(f"{CHECKPOINT_FOLDER}/"):
+                summary[CHECKSUMS_KEY][name] = sha256(content).hexdigest()
+        path = Path(folder, SUMMARY_FILE)
+        write_summary(path, summary)
+        return path.read_bytes()
+    return files[SUMMARY_FILE]
 
 
 def get_sent_run_id(received: SentFiles) -> str:

@@ -154,7 +154,8 @@ def run_disturbed_study(lab, spare, marks, is_announced):
     outcomes = [
         point.outcome for point in sweep(scenario, out="study", lanes=False, on_progress=messages.append).points
     ]
-    assert [outcome.error for outcome in outcomes] == ["", ""]
+    errors = [outcome.error for outcome in outcomes]
+    assert errors == ["", ""], (errors, messages, [record.getMessage() for record in warnings])
     return SimpleNamespace(
         project=Path.cwd(),
         folders=[outcome.folder.absolute() for outcome in outcomes],

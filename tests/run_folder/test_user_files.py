@@ -280,6 +280,17 @@ def test_files_from_a_clusters_worker_replace_only_the_runs(project):
     assert not files[1].exists()
 
 
+def test_a_clusters_worker_takes_checkpoints_from_elsewhere_for_the_runs(project):
+    scenario = fedsim.scenario.load("s.yaml", ["checkpoint.path=saved"])
+    folder = fedsim.run(scenario, out="driver").folder
+    (checkpoints,) = {path.parent for path in Path("saved").glob("*/round-*")}
+    for name, content in read_for_worker(folder, checkpoints, fedsim.scenario.load("s.yaml")).items():
+        put(f"worker/{name}")[0].write_bytes(content)
+    assert list(Path("worker/checkpoints").glob("round-*"))
+    assert find_user_files(Path("worker")) == []
+    assert fedsim.resume("worker", rounds=4).summary["rounds"] == 4
+
+
 def test_an_exported_model_stands_beside_the_users_files(caplog):
     for name, is_written in (("notes.txt", True), ("config.json", False)):
         target = Path(name, "merged")
