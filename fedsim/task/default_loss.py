@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from fedsim.core import TargetSpec
+from fedsim.core import ScenarioError, TargetSpec
 from fedsim.task import losses
 from fedsim.task.class_options import read_class_options
 from fedsim.task.classes_first import ClassesFirstTokenCrossEntropy
@@ -57,6 +57,12 @@ def adapt_loss(loss: Loss, targets: TargetSpec, class_axis: ClassAxis | None = N
     """Return the form of a loss that handles the targets' axes, their ignored values and the loss's options."""
     loss = translate_loss(loss, targets)
     options = read_class_options(loss)
+    inherits_plain_loss = type(loss).compute_per_example is CrossEntropy.compute_per_example
+    if options and inherits_plain_loss and not type(loss).__module__.startswith("fedsim."):
+        raise ScenarioError(
+            f"task.loss: the subclass {type(loss).__name__} would ignore {' and '.join(options)}; use "
+            "`kind: cross_entropy` itself, or apply them in its own `compute_per_example`"
+        )
     if type(loss) in (CrossEntropy, PixelCrossEntropy) and not targets.is_regression:
         if len(targets.shape) > 1:
             return PixelCrossEntropy(class_axis=class_axis or getattr(loss, "class_axis", None), **options)

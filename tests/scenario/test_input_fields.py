@@ -72,6 +72,7 @@ NON_INPUT_FIELDS = {
     ("RayEngine", "address"),
     ("AutoEngine", "address"),
     ("StockFlowerStrategy", "flower"),
+    ("MetricsConfig", "defined_in"),  # plugins that only add metrics, and change no result
     ("MetricsConfig", "service"),
     ("MetricsConfig", "token_env"),
     ("MetricsConfig", "store"),  # an output path

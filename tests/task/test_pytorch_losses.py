@@ -14,11 +14,13 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.clients.batches import draw_lane_batches
-from fedsim.core import FedsimError, ScenarioError
+from fedsim.core import FedsimError, ScenarioError, TargetSpec
 from fedsim.core.client_hooks import NO_ADJUSTMENTS
 from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
 from fedsim.models.modules.input_output_hooks import remove_input_output_hooks
+from fedsim.task.default_loss import adapt_loss
 from fedsim.task.losses.bce import Bce
+from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 from tests.task.helpers import IMAGES, ROWS, Pixels, build, find_warnings, make_scenario, train
 
@@ -356,6 +358,16 @@ def test_a_subclass_keeps_its_own_attributes_of_these_names():
     logits = output[:, 0]
     assert Binary().compute_batch_mean(logits, y) == Bce().compute_batch_mean(logits, y)
     assert Child(pos_weight=3).compute_batch_mean(logits, y) == Bce(pos_weight=3).compute_batch_mean(logits, y)
+
+
+def test_a_subclass_that_would_ignore_its_class_weights_is_refused():
+    class Own(CrossEntropy):
+        pass
+
+    targets = TargetSpec("classes", num_classes=4)
+    assert adapt_loss(Own(), targets, None) == Own()
+    with pytest.raises(ScenarioError, match=r"task\.loss.*class_weights"):
+        adapt_loss(Own(class_weights=tuple(WEIGHTS)), targets, None)
 
 
 @pytest.mark.parametrize("base", [TokenCrossEntropy, Bce])
