@@ -276,7 +276,7 @@ class ComparisonPlan:
             if part.grid is not None:
                 progress = TuningProgress(part.grid, last)
                 run_searches([progress], lambda batch: [recall(run) or absent for run in batch])
-                part = replace(part, scenarios=part.scenarios | progress.summarize()[1])
+                part = replace(part, scenarios=part.scenarios | progress.choose_scenarios())
                 runs += [trial.run for trial in progress.trials]
                 for label in progress.unfinished:
                     own = [trial for trial in progress.trials if trial.run.entry == label]

@@ -23,6 +23,7 @@ from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.tuning.failures import raise_if_broken, raise_if_interrupted
 from fedsim.study.tuning.optimized_metric import choose_search_metric
 from fedsim.study.tuning.planning import TuningCandidate, TuningGrid
+from fedsim.study.tuning.searches.search import Conclusion
 from fedsim.study.tuning.searches.space import CHANCE, Point, Scale
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
@@ -188,6 +189,18 @@ class TuningProgress:
             scores[point] = [sign * sum(values[k : k + width]) / width for k in range(0, len(values), width)]
         return scores
 
+    def choose_scenarios(self) -> dict[str, Scenario]:
+        """Return each method's scenario with its best values. Unlike `summarize`, this computes no margins."""
+        return {
+            label: search.build_candidate(self._conclude(label).choice).comparison_scenario
+            for label, search in self.grid.searches.items()
+            if label not in self.unfinished
+        }
+
+    def _conclude(self, label: str) -> Conclusion:
+        space = self.grid.searches[label].space
+        return self.grid.search.conclude(space, self._read_scores(label), self._read_scale(label))
+
     def summarize(self) -> tuple[GridSearchResults, dict[str, Scenario]]:
         """Return the results, and each method's scenario with its best values."""
         grid = self.grid
@@ -208,8 +221,7 @@ class TuningProgress:
                 values = self._read_values(trials, metrics[label])
                 failure = next((trial.outcome.error for trial in trials if trial.outcome.status == "failed"), "")
                 tried.append(TuningCandidateResult(label, search.name_values(point), values, runs, failure))
-            scores = self._read_scores(label)
-            conclusion = grid.search.conclude(search.space, scores, self._read_scale(label))
+            conclusion = self._conclude(label)
             chosen[label] = search.build_candidate(conclusion.choice)
             open_keys[label] = tuple(search.keys[k] for k in conclusion.open_axes)
             edge_keys[label] = tuple(search.keys[k] for k in conclusion.edge_axes)
@@ -221,7 +233,7 @@ class TuningProgress:
                 untried[label] = tuple({search.keys[k]: value} for k, value in conclusion.untried)
             # Without a budget, the user asks for the best of the listed values, and for nothing beyond them.
             if grid.request.budget is not None:
-                margins[label] = estimate_margin(scores, conclusion.choice, search.space.list_near)
+                margins[label] = estimate_margin(self._read_scores(label), conclusion.choice, search.space.list_near)
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
         averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(
