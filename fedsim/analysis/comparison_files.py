@@ -106,7 +106,9 @@ def write_tuning_files(folder: Path, tuning: GridSearchResults, *, is_interrupte
     frame = tuning.frame
     if is_interrupted:
         frame = frame.assign(picked=False, edge=False)
-    searches = {tuning._get_name(label): (tuning.of_method(label), label) for label in tuning.best_settings_by_method}
+    searches = {
+        tuning._name_method(label): (tuning.of_method(label), label) for label in tuning.best_settings_by_method
+    }
     picture = draw_tuning(
         searches, "Tuning was interrupted, so each choice is only the leader so far" if is_interrupted else ""
     )

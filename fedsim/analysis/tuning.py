@@ -141,7 +141,7 @@ class GridSearchResults:
     def _get_title(self, label: str | None = None) -> str:
         return get_display_name(self.metric if label is None else self._get_metric(label), self._define(label))
 
-    def _get_name(self, label: str) -> str:
+    def _name_method(self, label: str) -> str:
         return (self._names or {}).get(label, label)
 
     def plot(self) -> Figure:
@@ -150,16 +150,20 @@ class GridSearchResults:
         from fedsim.analysis.views.tuning import chart_trials
 
         labels = self.best_settings_by_method
-        return draw_screen_figure("", [chart_trials(self._get_name(one), self.of_method(one), one) for one in labels])
+        return draw_screen_figure(
+            "", [chart_trials(self._name_method(one), self.of_method(one), one) for one in labels]
+        )
 
     def _tabulate_choices(self) -> Table:
         rows = []
         for label, best in self.best_settings_by_method.items():
             count = sum(len(point.results) for point in self.grid_points if point.label == label)
             score = _describe_trial(best, self._define(label))["score"]
-            rows.append((self._get_name(label), str(count), score, best.settings_text, describe_outcome(self, label)))
+            rows.append(
+                (self._name_method(label), str(count), score, best.settings_text, describe_outcome(self, label))
+            )
         title = f"Tuned by {self.selection_metric_text}"
-        title += "".join(f"; {self._get_name(one)} by {self._get_title(one)}" for one in self.metrics)
+        title += "".join(f"; {self._name_method(one)} by {self._get_title(one)}" for one in self.metrics)
         return Table(title, ("", "trials", "score", "chosen", ""), tuple(rows), prose=2)
 
     def __repr__(self) -> str:
