@@ -17,7 +17,7 @@ from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.target_files import write_target_files
-from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults
+from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults, chart_tuning
 from fedsim.analysis.views.chart import TileMap, drop_notes, name_methods
 from fedsim.analysis.views.comparison import (
     build_answer,
@@ -28,7 +28,7 @@ from fedsim.analysis.views.comparison import (
     select_main_panels,
 )
 from fedsim.analysis.views.table import split_columns
-from fedsim.analysis.views.tuning import build_trials_table, chart_trials
+from fedsim.analysis.views.tuning import build_trials_table
 from fedsim.metrics.event_json import to_json_types
 from fedsim.run_folder.discovery import is_study
 from fedsim.system.owned_files import write_outputs
@@ -118,7 +118,7 @@ def write_tuning_files(folder: Path, tuning: GridSearchResults, *, is_interrupte
 
 def draw_tuning(searches: Mapping[str, tuple[GridSearchResults, str]], title: str = "") -> bytes:
     """Return a PNG with a panel for each (results, method's label), by title."""
-    charts = [chart_trials(name, *search) for name, search in searches.items()]
+    charts = [chart_tuning(name, *search) for name, search in searches.items()]
     return _draw_once(title, _Charts(repr(charts), charts))
 
 

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.methods import Preparation, TuningMargin
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.views.chart import TileMap
+from fedsim.analysis.views.search_map import chart_trials
 from fedsim.analysis.views.table import (
     MEAN_HEADING,
     Table,
@@ -147,12 +149,9 @@ class GridSearchResults:
     def plot(self) -> Figure:
         """Return a Matplotlib figure with each method's validation scores over its rates, as in tuning.png."""
         from fedsim.analysis.render.layout import draw_screen_figure
-        from fedsim.analysis.views.tuning import chart_trials
 
-        labels = self.best_settings_by_method
-        return draw_screen_figure(
-            "", [chart_trials(self._name_method(one), self.of_method(one), one) for one in labels]
-        )
+        charts = [chart_tuning(self._name_method(label), self, label) for label in self.best_settings_by_method]
+        return draw_screen_figure("", charts)
 
     def _tabulate_choices(self) -> Table:
         rows = []
@@ -356,6 +355,11 @@ def describe_outcome(tuning: GridSearchResults, label: str) -> str:
     if (margin := get_margin(tuning, label)) is None:
         return describe_verdict(tuning, label)
     return f"margin {choose_digits(margin.value, tuning._define(label)).format(margin.value)}"
+
+
+def chart_tuning(name: str, tuning: GridSearchResults, label: str) -> TileMap:
+    """Return the map of a method's trials, under its name and its margin."""
+    return chart_trials(f"{name}: {describe_outcome(tuning, label)}", tuning.of_method(label), label)
 
 
 def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str], without: Container[str] = ()) -> list[str]:

@@ -17,7 +17,7 @@ _KEYS_BY_LIMIT = {
     ** 8: "examples test_examples root_examples min min_examples per_client dimension vocabulary hidden dense duration",
     10**7: "local_steps steps head_steps samples draws buffer concurrency tokens classes max_length window",
     10**6: "local_epochs epochs head_epochs personal_epochs inner_steps iterations accumulate nodes clusters "
-    "channels embedding width rank spectral_window trials batch",
+    "clustering_epochs channels embedding width rank spectral_window trials batch",
     10**5: "hosts seeds layers heads kernel",
 }
 COUNT_LIMITS = {key: limit for limit, keys in _KEYS_BY_LIMIT.items() for key in keys.split()}

@@ -10,8 +10,8 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
@@ -19,10 +19,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.system.earlier_files import find_earlier_files, is_earlier_side_file
 from fedsim.system.files import atomic_write, hash_file, reporting_disk_errors
-from fedsim.system.process_resources import HAS_LOCKS
-
-if HAS_LOCKS:
-    import fcntl
+from fedsim.system.process_resources import hold_folder_lock
 
 log = logging.getLogger("fedsim")
 
@@ -45,7 +42,8 @@ def write_outputs(folder: Path, contents: Mapping[str, str | bytes | None]) -> l
     DiskError : the disk is full, or the folder is not writable.
     """
     wanted = {name: text.encode() if isinstance(text, str) else text for name, text in contents.items()}
-    with _lock(folder):
+    # One process at a time changes the record, as under `make -j`. Without locks, a lost entry only keeps its file.
+    with hold_folder_lock(folder):
         record = _read_record(folder)
         written = {}
         deleted = []
@@ -85,7 +83,7 @@ def list_outputs(folder: Path, names: Iterable[str]) -> list[str]:
 
 def record_earlier_files(folder: Path) -> None:
     """Record what an earlier release wrote into a folder, before a file changes by which that is recognized."""
-    with _lock(folder):
+    with hold_folder_lock(folder):
         if not os.path.lexists(folder / RECORD_FILE):
             _write_record(folder, _read_record(folder))
 
@@ -142,16 +140,3 @@ def _write_record(folder: Path, record: Record) -> None:
         atomic_write(path, json.dumps({KEY: RECORD_FORMAT.version, "files": record}, sort_keys=True).encode())
     else:
         path.unlink(missing_ok=True)
-
-
-@contextmanager
-def _lock(folder: Path) -> Iterator[None]:
-    """Let one process at a time change a folder's record, as under `make -j`."""
-    with ExitStack() as stack:
-        # Without the lock, an entry may get lost. Its file is then only kept.
-        with suppress(OSError):
-            if HAS_LOCKS:
-                handle = os.open(folder, os.O_RDONLY)
-                stack.callback(os.close, handle)
-                fcntl.flock(handle, fcntl.LOCK_EX)
-        yield

@@ -18,7 +18,8 @@ import shutil
 import stat
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,18 @@ else:
 PROC = Path("/proc")
 LOCKS_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL})
 """The errors with which a file system reports that it has no locks."""
+
+
+@contextmanager
+def hold_folder_lock(folder: Path) -> Iterator[None]:
+    """Wait for a folder's lock and hold it during a `with` block. Go on without it where there are no locks."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            if HAS_LOCKS:
+                handle = os.open(folder, os.O_RDONLY)
+                stack.callback(os.close, handle)
+                fcntl.flock(handle, fcntl.LOCK_EX)
+        yield
 
 
 def lock_file(file: int) -> None:

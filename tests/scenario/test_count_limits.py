@@ -25,7 +25,7 @@ UNLIMITED = {
     """,
     "bounded by the clients, the data, the model or the run": """
         batch_size blocks candidates client_ranks clients core_size degree edges evaluate_nodes f gap groups high k keep
-        lane low neighbours rows size
+        lane low neighbours rows size clients_per_cluster
     """,
 }
 

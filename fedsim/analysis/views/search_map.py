@@ -4,21 +4,51 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.search_maps import MapAxis, MapCell, SearchMap
-from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
+from fedsim.analysis.views.chart import Tile, TileMap, label_positions
 from fedsim.analysis.views.table import format_hyperparameter_value, format_settings
+from fedsim.metrics.metric import Metric
 
 Values = Mapping[str, Any]
 
 
-def map_search(
-    name: str, tuning: GridSearchResults | None, label: str, pending: Mapping[str, Values] | None = None
-) -> SearchMap:
+class Trial(Protocol):
+    """What a map reads of a `TuningCandidateResult`."""
+
+    @property
+    def label(self) -> str: ...
+    @property
+    def values(self) -> Values: ...
+    @property
+    def run_ids(self) -> tuple[str, ...]: ...
+    @property
+    def settings_text(self) -> str: ...
+    @property
+    def mean(self) -> float: ...
+    @property
+    def has_score(self) -> bool: ...
+
+
+class Tuning(Protocol):
+    """What a map reads of `GridSearchResults`, which plots itself with this module."""
+
+    @property
+    def margins(self) -> Mapping[str, float | None]: ...
+    @property
+    def selection_metric_text(self) -> str: ...
+    @property
+    def _score_name(self) -> str: ...
+    def of_method(self, label: str) -> Tuning: ...
+    def rank_trials(self, label: str) -> Sequence[Trial]: ...
+    def _define(self, label: str) -> Metric: ...
+
+
+def map_search(name: str, tuning: Tuning | None, label: str, pending: Mapping[str, Values] | None = None) -> SearchMap:
     """Return a method's map. `pending` has the values of the runs that have not ended, by their folders' names."""
     pending = pending or {}
     ranked = [] if tuning is None else tuning.rank_trials(label)
@@ -30,7 +60,7 @@ def map_search(
         x, y, *_ = (*(own.index(values[key]) for key, own in zip(keys, ticks, strict=True)), 0, 0)
         return x, y
 
-    shown: dict[tuple[int, int], TuningCandidateResult] = {}
+    shown: dict[tuple[int, int], Trial] = {}
     for trial in ranked:
         shown.setdefault(locate(trial.values), trial)
     cells = _score_cells(shown, tuning.of_method(label)) if tuning and shown else {}
@@ -55,9 +85,25 @@ def map_search(
     )
 
 
-def _score_cells(
-    shown: Mapping[tuple[int, int], TuningCandidateResult], tuning: GridSearchResults
-) -> dict[tuple[int, int], MapCell]:
+def chart_trials(title: str, tuning: Tuning, label: str) -> TileMap:
+    """Return a method's validation scores against its rates."""
+    search = map_search(title, tuning, label)
+    tiles = {}
+    for cell in search.cells:
+        tiles[cell.x, cell.y] = Tile(None, text="×")
+        if cell.score:
+            tiles[cell.x, cell.y] = Tile(0, 0.08 + 0.92 * cell.strength, cell.score, is_framed=cell.is_leader)
+    x = label_positions(search.x.name, search.x.ticks)
+    y = label_positions(search.y.name, search.y.ticks if search.y.name else [])
+    notes = (
+        f"score: {tuning.selection_metric_text}",
+        "a stronger color is better; ×: diverged or failed; framed: chosen",
+        "a cell shows its best trial's mean; seeds differ in difficulty, so the chosen cell need not have the best",
+    )
+    return TileMap(title, x, y, tiles, notes)
+
+
+def _score_cells(shown: Mapping[tuple[int, int], Trial], tuning: Tuning) -> dict[tuple[int, int], MapCell]:
     leader = next(iter(shown.values()))
     metric = tuning._define(leader.label)
     # Ranks, because one collapsed trial would otherwise give all good ones the same color.

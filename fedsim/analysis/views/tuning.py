@@ -9,9 +9,7 @@ from dataclasses import replace
 from fedsim.analysis.results.facts import UNKNOWN, Settings, describe_margin
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Method, Preparation, add_setting
-from fedsim.analysis.tuning import GridSearchResults, describe_outcome
-from fedsim.analysis.views.chart import Tile, TileMap, label_positions
-from fedsim.analysis.views.search_map import map_search
+from fedsim.analysis.tuning import GridSearchResults
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import read_catalog
 
@@ -65,21 +63,3 @@ def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:
     table = tuning.as_table()
     names = results.titles
     return replace(table, rows=tuple((names.get(str(label), label), *cells) for label, *cells in table.rows))
-
-
-def chart_trials(name: str, tuning: GridSearchResults, label: str) -> TileMap:
-    """Return a method's validation scores against its rates."""
-    search = map_search(name, tuning, label)
-    tiles = {}
-    for cell in search.cells:
-        tiles[cell.x, cell.y] = Tile(None, text="×")
-        if cell.score:
-            tiles[cell.x, cell.y] = Tile(0, 0.08 + 0.92 * cell.strength, cell.score, is_framed=cell.is_leader)
-    x = label_positions(search.x.name, search.x.ticks)
-    y = label_positions(search.y.name, search.y.ticks if search.y.name else [])
-    notes = (
-        f"score: {tuning.selection_metric_text}",
-        "a stronger color is better; ×: diverged or failed; framed: chosen",
-        "a cell shows its best trial's mean; seeds differ in difficulty, so the chosen cell need not have the best",
-    )
-    return TileMap(f"{name}: {describe_outcome(tuning, label)}", x, y, tiles, notes)
