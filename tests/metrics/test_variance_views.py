@@ -64,7 +64,9 @@ def test_a_comparison_scales_by_each_rounds_squared_server_rate(comparison):
     table = find_table(comparison, "sampling variance")
     assert "server rate²" in table.title
     assert "rounds 1 to 12" in table.title
-    assert [note.partition(":")[0] for note in table.notes] == ["robust"]
+    on_rates, *others = table.notes
+    assert "not ranked" in on_rates
+    assert [note.partition(":")[0] for note in others] == ["robust"]
 
 
 def test_the_spread_keeps_its_columns_and_is_ranked_only_on_request(comparison):
