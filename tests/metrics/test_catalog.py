@@ -88,7 +88,8 @@ def test_a_rule_can_be_edited_and_run_again():
 def test_a_rule_can_be_compared_with_its_copy(quick_studies):
     rules = [write("first", declare(0.5)), write("second", declare(0.25)), "fedavg"]
     study = fedsim.compare(SCENARIO, rules, seeds=1, parallel=1, out="study")
-    assert [read_last_row(entry.outcome).get("factor") for entry in study.entries] == ["0.5", "0.25", None]
+    # An entry without a definition of its own gets the first.
+    assert [read_last_row(entry.outcome).get("factor") for entry in study.entries] == ["0.5", "0.25", "0.5"]
 
 
 @pytest.mark.slow

@@ -198,7 +198,7 @@ def save_files_of(guide):
 @pytest.mark.slow
 def test_the_guide_trains_on_events_as_data_and_trace(train, capfd):
     page = save_files_of("your-own-data")
-    exec(read_code_blocks(page, "py")[0], {})
+    exec(next(block for block in read_code_blocks(page, "py") if "events" in block), {})
     assert main(["run", "events.yaml"]) == 0
     (shown,) = (block for block in read_code_blocks(page, "text") if block.startswith("requests"))
     assert not [*find_wrong_lines(shown, "".join(capfd.readouterr()), compares_numbers=True)]

@@ -43,6 +43,10 @@ class TimeFirst(Tokens):
 
 
 class Tied(Tokens):
+    def __init__(self, size=12):
+        super().__init__(size)
+        del self.head
+
     def forward(self, x, state=None):
         out, state = self.rnn(self.embed(x), state)
         return out @ self.embed.weight.t(), state
