@@ -30,15 +30,15 @@ class SharedForkServer(ForkServer):
     def __init__(self) -> None:
         super().__init__(*PRELOADED)
         self.targets: dict[int, str] = {}
-        """The main function of each worker, by its pid."""
+        """The main function of each worker that the current test has started, by its pid."""
 
     def __exit__(self, *_: object) -> None:
         """Keep running for the next run."""
 
     def fork(self, target: str = HOST_MAIN_FUNCTION) -> tuple[int, Connection, int]:
         pid, connection, heartbeat = super().fork(f"{__name__}:run_worker")
-        connection.send((target, os.getcwd(), os.environ | SINGLE_THREAD_VARIABLES, sys.path))
         self.targets[pid] = target
+        connection.send((target, os.getcwd(), os.environ | SINGLE_THREAD_VARIABLES, sys.path))
         return pid, connection, heartbeat
 
 
@@ -51,6 +51,12 @@ def get_shared_server(*_: object, **__: object) -> SharedForkServer:
         _servers.append(SharedForkServer())
         atexit.register(_servers[-1].close)
     return _servers[-1]
+
+
+def forget_workers() -> None:
+    """Keep a test from taking the workers of an earlier one for its own."""
+    for server in _servers:
+        server.targets.clear()
 
 
 def call_in_process(function: Callable[..., int], *arguments: Any) -> int:

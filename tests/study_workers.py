@@ -1,4 +1,4 @@
-"""Find the worker processes of the studies that this process has started."""
+"""Find the worker processes of the studies that the current test has started."""
 
 import os
 
@@ -12,7 +12,7 @@ from fedsim.study.execution import forking
 def study_workers() -> list[psutil.Process]:
     server = forking._servers.get(os.getpid())
     children = [] if server is None else psutil.Process(server.pid).children()
-    return [child for child in children if server.targets[child.pid].startswith(child_process.__name__)]
+    return [child for child in children if server.targets.get(child.pid, "").startswith(child_process.__name__)]
 
 
 def kill_study_workers() -> None:
