@@ -21,7 +21,8 @@ from fedsim.system.garbage_collection import raise_gc_threshold
 from tests import collecting, declared
 from tests.brief import Brief
 from tests.costs import Costs
-from tests.fork_servers import get_shared_server
+from tests.fork_servers import forget_workers, get_shared_server
+from tests.late_imports import LateImports
 from tests.scheduling import Scheduling
 
 # Collection imports most of the project. Cache its bytecode even under PYTHONDONTWRITEBYTECODE, because hundreds of
@@ -68,6 +69,7 @@ def pytest_configure(config: pytest.Config) -> None:
     is_worker = hasattr(config, "workerinput")
     if config.getoption("costs") or not config.getoption("brief"):
         config.pluginmanager.register(Costs(None if is_worker else config.getoption("costs")))
+    config.pluginmanager.register(LateImports())
     if config.getoption("brief") and not is_worker:
         config.pluginmanager.register(Brief())
     config.pluginmanager.register(Scheduling())
@@ -88,6 +90,10 @@ def pytest_collection_finish() -> None:
     """Follow PYTHONDONTWRITEBYTECODE again, for the modules that tests write and replace."""
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     gc.freeze()  # Libraries and tests live until the end, so the garbage collector can skip them.
+
+
+def pytest_runtest_setup() -> None:
+    forget_workers()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

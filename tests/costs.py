@@ -1,16 +1,19 @@
 """A pytest plugin that reports the CPU time of the tests: by folder, the costliest files, and unmarked slow tests.
 
 CPU time covers the test's process and its descendants, such as Ray and fork servers. Unlike wall time, it hardly
-depends on how busy the machine is. `--costs FILE` also writes the CPU time of every test to a file.
+depends on how busy the machine is. `--costs FILE` also writes the CPU time and the wall time of every test to a
+file, and `python -m tests.costs FILE` updates from it the table by which `tests/scheduling.py` orders the tests.
 """
 
 from __future__ import annotations
 
 import os
-from collections import Counter
+import sys
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePath
+from statistics import fmean
 
 import pytest
 
@@ -18,6 +21,29 @@ SLOW_S = 4.0
 """A test above this CPU time needs a mark. The first test of a process may spend three seconds on imports."""
 MARKS = ("slow", "ray", "faults", "browser", "cluster", "full")
 LISTED_FILES = 25
+DURATIONS_FILE = Path(__file__).with_name("durations.tsv")
+MIN_RECORDED_S = 0.5
+
+
+def get_function(test: str) -> str:
+    """Return a test's name without its parameters, which may contain temporary paths."""
+    return test.partition("[")[0]
+
+
+def read_durations(file: Path = DURATIONS_FILE) -> dict[str, float]:
+    """Return the recorded seconds for one case of each test function."""
+    rows = (line.split("\t") for line in file.read_text().splitlines())
+    return {function: float(seconds) for seconds, function in rows}
+
+
+def write_durations(costs: Path, file: Path = DURATIONS_FILE) -> None:
+    """Record the mean wall time of each test function from the output of `--costs`, unless its cases are all quick."""
+    cases = defaultdict(list)
+    for line in costs.read_text().splitlines():
+        _, wall_s, test = line.split("\t", 2)
+        cases[get_function(test)].append(float(wall_s))
+    slow = sorted(function for function in cases if sum(cases[function]) >= MIN_RECORDED_S)
+    file.write_text("".join(f"{fmean(cases[function]):.2f}\t{function}\n" for function in slow))
 
 
 def count_descendant_ticks(pid: int) -> int:
@@ -71,6 +97,8 @@ class Costs:
                 file.write(f"{self.cpu_s[report.nodeid]:.2f}\t{self.wall_s[report.nodeid]:.2f}\t{report.nodeid}\n")
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if terminalreporter.config.getoption("brief"):
+            return
         files = {test: test.partition("::")[0] for test in self.cpu_s}
         folders = {test: str(PurePath(file).parent) for test, file in files.items()}
         self._print_table(terminalreporter, f"{self.cpu_s.total():.0f} s of CPU time, by folder", folders)
@@ -92,3 +120,7 @@ class Costs:
             terminal.section(title)
             for group, seconds in cpu_s.most_common(rows):
                 terminal.line(f"{seconds:7.1f} s CPU {wall_s[group]:7.1f} s wall {tests[group]:5} tests  {group}")
+
+
+if __name__ == "__main__":
+    write_durations(Path(sys.argv[1]))

@@ -3,13 +3,16 @@
 The tests of a file run on one worker, so that they share their fixtures. Three groups span files: the tests on a GPU,
 in network namespaces, and on Ray. Each group then starts its expensive fixtures once, and at most two tests start many
 processes at the same time.
+
+The longest groups start first, by the times in `durations.tsv`. They decide the order, but not which tests run.
 """
 
 from __future__ import annotations
 
 import json
 import tempfile
-from collections import Counter
+from collections import defaultdict
+from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -17,14 +20,24 @@ from typing import Any
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
+from tests.costs import get_function, read_durations
+
 GROUPS = ("gpu", "cluster", "ray")
 """A test belongs to the group of the first of these marks that it has."""
-WEIGHTS = {"cluster": 1000, "ray": 100, "browser": 30, "slow": 10, "faults": 5}
-"""The rough duration of a test with a mark, relative to a test without."""
+QUICK_S = 0.05
+"""The duration of a test that has no recorded one."""
 
 
 def find_group(item: pytest.Item) -> str:
     return next((mark for mark in GROUPS if item.get_closest_marker(mark)), item.nodeid.partition("::")[0])
+
+
+def sort_by_duration(items: list[pytest.Item], groups: Mapping[str, str], durations: Mapping[str, float]) -> None:
+    """Put long groups first, because a long group at the end would leave the other workers idle."""
+    seconds: dict[str, float] = defaultdict(float)
+    for item in items:
+        seconds[groups[item.nodeid]] += durations.get(get_function(item.nodeid), QUICK_S)
+    items.sort(key=lambda item: (-seconds[groups[item.nodeid]], groups[item.nodeid]))
 
 
 class GroupScheduler(LoadScopeScheduling):
@@ -59,14 +72,10 @@ class Scheduling:
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        """In a worker, put long groups first, because a long group at the end would leave the other workers idle."""
         if not hasattr(config, "workerinput"):
             return
         groups = {item.nodeid: find_group(item) for item in items}
-        weights = Counter[str]()
-        for item in items:
-            weights[groups[item.nodeid]] += max((WEIGHTS.get(mark.name, 1) for mark in item.iter_markers()), default=1)
-        items.sort(key=lambda item: (-weights[groups[item.nodeid]], groups[item.nodeid]))
+        sort_by_duration(items, groups, read_durations())
         # All workers write the same content, and scheduling starts only when all of them have finished collecting.
         Path(config.workerinput["groups_file"]).write_text(json.dumps(groups))
 
