@@ -30,6 +30,7 @@ from fedsim.study.cards.reproduce import (
     read_card_section,
 )
 from tests.data.stand_ins import write_cifar, write_complete_works, write_heart_disease
+from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
@@ -240,9 +241,11 @@ def test_every_card_without_results_loads_in_both_forms() -> None:
 
 @pytest.mark.usefixtures("stand_ins")
 @pytest.mark.slow
-def test_shipped_results_have_the_protocols_of_their_cards():
+@pytest.mark.parametrize("is_largest", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_shipped_results_have_the_protocols_of_their_cards(is_largest):
     """Otherwise the pages show stale numbers, and `--add` trains every baseline again."""
     files = sorted((list_builtin_cards()["rare-clients"].parent / "results").glob("*.jsonl"))
+    files = [file for file in files if (file.stem == "rare-clients") == is_largest]
     assert files
     for file in files:
         records = read_records(file).values()
@@ -318,7 +321,7 @@ def look_up(results, seen, run):
 
 
 @pytest.mark.usefixtures("stand_ins")
-@pytest.mark.parametrize("name", ["rare-clients", "rare-clients-fashion"])
+@pytest.mark.parametrize("name", full_except(["rare-clients", "rare-clients-fashion"], 1))
 def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(name):
     plan = plan_card(load_paper_reproduction_card(name))
     assert len(plan.seeds) == 10

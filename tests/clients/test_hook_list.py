@@ -13,6 +13,7 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.core import FedsimError, ScenarioError
 from tests.clients import example_hooks
+from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
@@ -134,7 +135,7 @@ COMPANY = {
 }
 
 
-@pytest.mark.parametrize("company", COMPANY)
+@pytest.mark.parametrize("company", full_except(COMPANY, 0, 2, 3))
 def test_hooks_take_effect_and_resume_with_other_features(run, company):
     hooks, keys = (hook("Visits"), hook("Noise")), COMPANY[company]
     whole = run(DIGITS, *hooks, **keys)

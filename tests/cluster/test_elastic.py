@@ -161,7 +161,12 @@ def run_beside_another_job(lab, folder, bundles, engine):
     ("bundles", "engine"),
     [
         pytest.param([{"CPU": 1, "one": 1}], {"resources": {"one": 1}}, id="one core is busy, two lack the resource"),
-        pytest.param([{"GPU": 2}, {"GPU": 1}], {"device": "cuda", "hosts": None}, id="three GPUs are busy"),
+        pytest.param(
+            [{"GPU": 2}, {"GPU": 1}],
+            {"device": "cuda", "hosts": None},
+            id="three GPUs are busy",
+            marks=pytest.mark.full,
+        ),
     ],
 )
 def test_auto_starts_on_what_is_free_on_each_machine(bundles, engine, lab, tmp_path):

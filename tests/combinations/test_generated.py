@@ -15,10 +15,10 @@ from tests.combinations.cases import draw_case, draw_gossip_case, run, validate,
 from tests.combinations.gossip_messages import check_gossip_bytes_are_those_of_the_arrays
 from tests.combinations.properties import CHECKS
 
-NUM_GATE_CASES, NUM_CASES = 12, 300
+NUM_GATE_CASES, NUM_CASES = 7, 300
 CASES = [pytest.param(n, marks=pytest.mark.slow if n < NUM_GATE_CASES else pytest.mark.full) for n in range(NUM_CASES)]
 FIRST_GOSSIP_CASE = 1000
-CASES += [pytest.param(FIRST_GOSSIP_CASE + n, marks=pytest.mark.slow if n < 4 else pytest.mark.full) for n in range(48)]
+CASES += [pytest.param(FIRST_GOSSIP_CASE + n, marks=pytest.mark.slow if n < 2 else pytest.mark.full) for n in range(48)]
 NAMES_A_KEY = re.compile(rf"\b({'|'.join(field.name for field in fields(Scenario))})[.:]")
 
 

@@ -15,6 +15,7 @@ from fedsim.scenario import from_dict
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.gossip import Gossip
 from tests.compat.added_members import find_added_members, list_public_classes
+from tests.engine.matrix import full_except
 from tests.plugins.test_client_examples import read_model
 from tests.plugins.test_every_hook import BASE
 
@@ -64,7 +65,7 @@ def test_a_helper_with_the_name_of_a_later_option_survives_the_constructor():
     assert Old() == Old()
 
 
-@pytest.mark.parametrize("default", [{}, {"default": 1}, {"default_factory": int}])
+@pytest.mark.parametrize("default", full_except([{}, {"default": 1}, {"default_factory": int}], 0))
 def test_a_field_may_have_the_name_of_any_later_method(default):
     added = find_added_members()
     for cls in (FedAvg, PersonalMethod, Gossip):

@@ -54,8 +54,13 @@ def stored_names(release: str) -> list[str]:
         return sorted(Path(name).name for name in archive.getnames() if Path(name).parent.name == "expected")
 
 
+def is_in_gate(release: str, name: str) -> bool:
+    """Each release keeps its own runs and one that is compared bitwise. The newest keeps all runs of that kind."""
+    return name in (*RUNS[release], "exact") or (name in EXACT and release == VERSIONS[-1])
+
+
 STORED = [
-    pytest.param(release, name, marks=() if name in (*RUNS[release], *EXACT) else pytest.mark.full)
+    pytest.param(release, name, marks=() if is_in_gate(release, name) else pytest.mark.full)
     for release in VERSIONS
     for name in stored_names(release)
     if name not in CORRECTED

@@ -91,7 +91,7 @@ def list_failures(run):
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize(
     "case",
-    full_except(CASES, "a node in several waves", "scaffold", "step hooks", "churn", "buffered", "a client raises"),
+    full_except(CASES, "a node in several waves", "step hooks", "churn", "a client raises"),
 )
 def test_scattered_clients_equal_serial(case):
     scenario = SCENARIO | CASES[case]

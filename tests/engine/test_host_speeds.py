@@ -10,6 +10,7 @@ from fedsim.backends.placement import Piece, RoundCosts, find_node_move
 from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.engine.run.run import execute_run
 from fedsim.scenario import from_dict
+from tests.engine.matrix import full_except
 from tests.engine.test_any_host import SCENARIO
 
 EXAMPLE_S = 2e-3
@@ -61,7 +62,7 @@ def test_a_node_leaves_a_slow_host_but_not_a_slightly_slower_one():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["fedavg", "fedvarp"])
+@pytest.mark.parametrize("strategy", full_except(["fedavg", "fedvarp"], 1))
 def test_a_host_that_reports_long_times_stops_training_and_no_bit_changes(strategy, quick_hosts, tmp_path, monkeypatch):
     call, wait = WorkerProcessPool.call, WorkerProcessPool.wait_for_result_copy
     trainings = Counter()

@@ -5,6 +5,7 @@ import pytest
 import fedsim
 from fedsim.backends.ray import node_transfer
 from fedsim.backends.serial import SerialGrid
+from tests.engine.matrix import full_except
 from tests.engine.test_any_host import CASES, SCENARIO
 
 STATES = {name: CASES[name] for name in ("scaffold", "step hooks", "personal", "gossip", "churn", "buffered")}
@@ -26,7 +27,7 @@ def move_all_nodes(grid, round):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("state", STATES)
+@pytest.mark.parametrize("state", full_except(STATES, "scaffold", "gossip", "on disk"))
 def test_moving_changes_no_bit(state, tmp_path, monkeypatch):
     small = {"model": {"name": "mlp", "hidden": [8]}, "engine": {"kind": "serial", "nodes": 2}, "checkpoint": None}
     scenario, rounds = SCENARIO | STATES[state] | small, []

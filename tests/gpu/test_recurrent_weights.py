@@ -25,7 +25,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", full_except(CASES, "fedntd", "moon"))
+@pytest.mark.parametrize("case", full_except(CASES, "moon"))
 def test_flattening_changes_no_result(case):
     random = np.random.default_rng(0)
     np.savez("rows.npz", x=random.normal(size=(30, 64)).astype(np.float32), y=np.arange(30) % 10)

@@ -11,6 +11,7 @@ from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from fedsim.scenario.checks.warnings import find_warnings
+from tests.engine.matrix import full_except
 
 NOISE = np.random.default_rng(0).normal(size=40)
 PARTIAL = {"deadline_s": 1, "late": "partial"}
@@ -68,7 +69,7 @@ WORK = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["steps", "partial", pytest.param("momentum", marks=pytest.mark.full)])
-@pytest.mark.parametrize("rule", ["fedavg", "fednova", "fedau", "fedstale"])
+@pytest.mark.parametrize("rule", full_except(["fedavg", "fednova", "fedau", "fedstale"], "fedavg", "fedstale"))
 def test_the_influences_predict_where_the_model_settles(rule, work, tmp_path):
     strategy = {"name": rule, "server_lr": 3} | ({"probabilities": [1, 1, 0.5, 0.5]} if rule == "fedstale" else {})
     cohorts = {"kind": "schedule", "cohorts": [[0, 1, 2], [0, 1, 3]]}

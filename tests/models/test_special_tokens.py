@@ -8,6 +8,7 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
+from tests.engine.matrix import full_except
 from tests.models.families import create_scenario, draw_texts, load_data, read_tokens, save_model
 
 pytestmark = pytest.mark.slow  # Importing transformers takes seconds.
@@ -44,14 +45,19 @@ def test_a_key_that_the_architecture_does_not_read_refuses_nothing():
 
 @pytest.mark.parametrize(
     ("family", "columns"),
-    [
-        ("bart", {"text": "q", "label": "y"}),
-        ("bart", {"text": "a", "text_pair": "q", "label": "y"}),
-        ("roberta", {"text": "q", "label": "y"}),
-        ("gpt2", {"text": "q", "label": "y"}),
-        ("llama", {"text": "q"}),
-        ("qwen2", {"prompt": "a", "response": "q"}),
-    ],
+    full_except(
+        [
+            ("bart", {"text": "q", "label": "y"}),
+            ("bart", {"text": "a", "text_pair": "q", "label": "y"}),
+            ("roberta", {"text": "q", "label": "y"}),
+            ("gpt2", {"text": "q", "label": "y"}),
+            ("llama", {"text": "q"}),
+            ("qwen2", {"prompt": "a", "response": "q"}),
+        ],
+        0,
+        1,
+        3,
+    ),
 )
 def test_a_text_with_special_tokens_trains(family, columns, caplog):
     save_model(family, "AutoModel" if "label" in columns else "AutoModelForCausalLM")

@@ -15,6 +15,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core.behaviors import Behaviors
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
+from tests.engine.matrix import full_except
 from tests.models.families import CHATML, create_scenario, draw_texts, save_model
 
 pytestmark = pytest.mark.slow  # Importing transformers takes seconds.
@@ -83,21 +84,31 @@ def measure(experiment):
 
 @pytest.mark.parametrize(
     ("family", "data", "overrides"),
-    [
-        ("bert", "labels", LORA),
-        ("bert", "labels", {"client.gradient_checkpointing": True}),
-        ("llama", "labels", LORA),
-        ("xlnet", "labels", {}),
-        ("gpt2", "labels", LORA),
-        ("gpt2", "answers", {}),
-        ("gpt2", "answers", LORA | {"client.accumulate": 2, "client.batch_size": 3}),
-        ("gpt2", "left", LORA),
-        ("llama", "left", {}),
-        ("llama", "conversations", LORA | {"client.gradient_checkpointing": True}),
-        ("gemma2", "answers", LORA),
-        ("bert", "labels", {"task.loss": {"kind": "torch.nn:CrossEntropyLoss", "weight": [1, 4, 9]}}),
-        ("gpt2", "answers", {"task.loss": {"kind": "token_cross_entropy", **BALANCED_AND_SMOOTH}}),
-    ],
+    full_except(
+        [
+            ("bert", "labels", LORA),
+            ("bert", "labels", {"client.gradient_checkpointing": True}),
+            ("llama", "labels", LORA),
+            ("xlnet", "labels", {}),
+            ("gpt2", "labels", LORA),
+            ("gpt2", "answers", {}),
+            ("gpt2", "answers", LORA | {"client.accumulate": 2, "client.batch_size": 3}),
+            ("gpt2", "left", LORA),
+            ("llama", "left", {}),
+            ("llama", "conversations", LORA | {"client.gradient_checkpointing": True}),
+            ("gemma2", "answers", LORA),
+            ("bert", "labels", {"task.loss": {"kind": "torch.nn:CrossEntropyLoss", "weight": [1, 4, 9]}}),
+            ("gpt2", "answers", {"task.loss": {"kind": "token_cross_entropy", **BALANCED_AND_SMOOTH}}),
+        ],
+        0,
+        2,
+        3,
+        6,
+        7,
+        9,
+        10,
+        12,
+    ),
 )
 def test_losses_gradients_and_metrics_are_those_of_the_padded_batch(family, data, overrides, monkeypatch):
     monkeypatch.setattr(frozen_products, "MIN_ONEDNN_WEIGHTS", 1)

@@ -15,6 +15,7 @@ from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.pretrained import loading
 from fedsim.scenario import from_dict
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+from tests.engine.matrix import full_except
 from tests.models.families import create_scenario, draw_texts, save_model
 
 pytestmark = pytest.mark.slow  # Importing transformers takes seconds.
@@ -85,7 +86,8 @@ def measure_error(trainer):
 
 
 @pytest.mark.parametrize(
-    ("family", "classifies"), [*((name, True) for name in CLASSIFIERS), *((name, False) for name in LANGUAGE_MODELS)]
+    ("family", "classifies"),
+    full_except([*((name, True) for name in CLASSIFIERS), *((name, False) for name in LANGUAGE_MODELS)], 0, 2, 7, 8),
 )
 def test_the_gradient_is_the_slope_of_the_loss_with_either_kind_of_checkpointing(family, classifies):
     scenario = prepare(family, classifies=classifies)

@@ -177,8 +177,8 @@ def full(*values, id, needs=()):
 @pytest.mark.parametrize(
     ("compiler", "flags", "emulator", "seeds"),
     [
-        pytest.param("cc", [*VECTORS, *SANITIZERS, EMULATES_WIDE], [], 15, id="sanitizers"),
-        pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 10, id="portable"),
+        pytest.param("cc", [*VECTORS, *SANITIZERS, EMULATES_WIDE], [], 8, id="sanitizers"),
+        pytest.param("cc", [*build.PORTABLE_FLAGS, "-O1"], [], 5, id="portable"),
         full("gcc", [*build.PORTABLE_FLAGS, *SANITIZERS, EMULATES_WIDE], [], 120, id="portable-sanitizers"),
         full("gcc", VECTORS, [], 20, id="gcc"),
         full("clang", VECTORS, [], 60, id="clang", needs=["clang"]),

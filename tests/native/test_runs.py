@@ -90,7 +90,26 @@ def assert_runs_agree(ours, theirs):
     np.testing.assert_allclose(*losses, rtol=1e-5)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(
+    "method",
+    full_except(
+        METHODS,
+        "augment",
+        "fedprox",
+        "scaffold",
+        "gossip",
+        "fedrep",
+        "fedbn",
+        "dropout",
+        "adam",
+        "dp-sgd",
+        "loss",
+        "moon",
+        "fedsam",
+        "input-penalty",
+        "on-step",
+    ),
+)
 def test_a_method_runs_in_the_library_and_agrees_with_pytorch(method, run, calls):
     function, settings = METHODS[method]
     theirs = run("torch", **settings)
@@ -152,14 +171,19 @@ def test_the_library_reads_the_same_batches_as_python(run, monkeypatch):
 
 @pytest.mark.parametrize(
     ("cause", "settings"),
-    [
-        ("GELU", {"model": {"name": USER + "with_gelu"}}),
-        ("dilation", {"model": {"name": USER + "with_dilation"}}),
-        ("client.accumulate", {"client": {"accumulate": 2}}),
-        ("client.lane", {"client": {"lane": 2}}),
-        ("client.work", {"client": {"work": "zeroth_order"}} | BUILT_IN),
-        ("feature_layer second", hooked("ImageFeaturePenalty")),
-    ],
+    full_except(
+        [
+            ("GELU", {"model": {"name": USER + "with_gelu"}}),
+            ("dilation", {"model": {"name": USER + "with_dilation"}}),
+            ("client.accumulate", {"client": {"accumulate": 2}}),
+            ("client.lane", {"client": {"lane": 2}}),
+            ("client.work", {"client": {"work": "zeroth_order"}} | BUILT_IN),
+            ("feature_layer second", hooked("ImageFeaturePenalty")),
+        ],
+        0,
+        2,
+        5,
+    ),
 )
 def test_native_names_what_it_cannot_run_and_auto_uses_pytorch(cause, settings, run):
     with pytest.raises(ScenarioError, match=rf"client\.kernel.*{cause}") as caught:

@@ -18,6 +18,7 @@ from fedsim.scenario import from_dict, scenario_hash
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.tabular.durations import parse_duration_texts
 from fedsim.tabular.skipped_rows import warn_once
+from tests.engine.matrix import full_except
 
 HOUR = 3600
 
@@ -283,7 +284,7 @@ WRITERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("file", WRITERS)
+@pytest.mark.parametrize("file", full_except(WRITERS, "log.csv", "log.xlsx", "parts.parquet"))
 @pytest.mark.parametrize("is_complete", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_one_fleet_in_every_form_gives_the_same_cohorts_or_names_the_column(file, is_complete, caplog):
     rng = np.random.default_rng(list(WRITERS).index(file))

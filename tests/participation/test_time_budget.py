@@ -11,6 +11,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from fedsim.scenario.numerical_fixes import describe_numerical_fixes
+from tests.engine.matrix import full_except
 from tests.participation.test_pace import FAST, READY, TRACE, describe, read_times
 
 EVENINGS = [(device, day * 1000, day * 1000 + 30) for device in range(4) for day in range(3)]
@@ -59,7 +60,7 @@ def test_a_stored_run_keeps_its_last_round_and_is_told(server):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", full_except(range(4), 0, 1))
 def test_looking_ahead_changes_no_step_of_a_buffered_server(seed):
     rng = np.random.default_rng(seed)
     devices = {"steps_per_s": rng.uniform(0.2, 1, 4).tolist(), "jitter": 0.3, "up_bytes_per_s": 50}

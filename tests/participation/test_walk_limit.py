@@ -9,12 +9,13 @@ from fedsim.core import EnvironmentInfo
 from fedsim.graphs.topology import Ring
 from fedsim.participation.processes.walk import RandomWalkTransitions
 from fedsim.scenario import load
+from tests.engine.matrix import full_except
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("alpha", [0, 2, 4])
+@pytest.mark.parametrize("alpha", full_except([0, 2, 4], 0, 1))
 def test_the_error_of_the_visit_frequencies_has_the_derived_limit(alpha):
     walks, steps = 400, 3000
     transitions = RandomWalkTransitions(Ring().get_graph(EnvironmentInfo(seed=0, num_clients=5), 0), alpha)

@@ -9,6 +9,7 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.privacy_plan import predict_privacy
 from fedsim.scenario import from_dict
 from tests.combinations.cases import change
+from tests.engine.matrix import full_except
 from tests.privacy.conftest import NETS, QUADRATIC, private, read_two_epsilons
 
 pytestmark = pytest.mark.slow
@@ -63,7 +64,7 @@ def build_silent_problem(size):
     return {"data": data, "model.init": [0.0] * size, "client.lr": 0, "strategy.normalise": "population"}
 
 
-@pytest.mark.parametrize(("bands", "variance"), [(1, 5.0), (2, 2.675781)])
+@pytest.mark.parametrize(("bands", "variance"), full_except([(1, 5.0), (2, 2.675781)], 1))
 def test_banded_noise_cancels_and_advances_in_empty_rounds(run, states, bands, variance):
     cohorts = {"participation.cohorts": [[0], [], [0, 1], [], [1]]}
     run(QUADRATIC, build_silent_problem(8000) | cohorts | private("central", bands=bands))

@@ -17,7 +17,7 @@ from tests.engine.matrix import full_except
 
 ROOT = Path(__file__).parents[2]
 STORED_RUN = "tests/compat/test_stored_runs.py::test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release"
-STORED = ("0.1-exact", "0.2-scaffold", "0.3-carry", "0.3-ditto", "0.4-stack", "0.5-native-moon", "0.5-one-example")
+STORED = ("0.1-exact", "0.4-stack", "0.5-one-example")
 QUICK = [
     "tests/processors/test_studies.py",
     *(f"{STORED_RUN}[{case}]" for case in STORED),

@@ -7,6 +7,7 @@ import fedsim
 from fedsim.core import EnvironmentInfo
 from fedsim.participation import schedule_hash
 from fedsim.participation.processes.bernoulli import Bernoulli
+from tests.engine.matrix import full_except
 from tests.selection.conftest import CLASSIFIER, PLUGINS, SelectedRun
 
 pytestmark = pytest.mark.slow
@@ -37,7 +38,7 @@ def select(name, size=2):
     return {"participation.select": {**SELECTORS[name], "size": size}}
 
 
-@pytest.mark.parametrize("name", SELECTORS)
+@pytest.mark.parametrize("name", full_except(SELECTORS, 0, 1, 4, 5))
 def test_cohorts_are_available_and_survive_a_replay_and_a_resume(name, run):
     whole = run(BASE, select(name))
     for round, cohort in enumerate(whole.cohorts, 1):

@@ -10,6 +10,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.models.modules.quiet_vmap import quiet_vmap
+from tests.engine.matrix import full_except
 from tests.sequences.helpers import build, counting, final, npz, own, scenario, train, warnings_of, weights
 
 LAZY = {"dataset": "tests.sequences.networks:Saved", "clients": 2, "lazy": True}
@@ -113,14 +114,19 @@ def test_labels_keep_their_numbers_only_for_a_model_with_extra_outputs():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "model"),
-    [
-        (lambda: last_token("int16", 2), own("Last", size=20)),
-        (last_token, own("TimeFirst", batch_first=False)),
-        (last_token, own("Packing")),
-        (next_tokens, own("Tied")),
-        (next_tokens, "lstm"),
-        (lambda: next_tokens(13), own("ClassesFirst")),
-    ],
+    full_except(
+        [
+            (lambda: last_token("int16", 2), own("Last", size=20)),
+            (last_token, own("TimeFirst", batch_first=False)),
+            (last_token, own("Packing")),
+            (next_tokens, own("Tied")),
+            (next_tokens, "lstm"),
+            (lambda: next_tokens(13), own("ClassesFirst")),
+        ],
+        1,
+        2,
+        3,
+    ),
 )
 def test_idioms_train_without_warnings_and_resume(make, model, caplog):
     data = make()

@@ -19,6 +19,7 @@ from fedsim.metrics.sinks.console import format_duration
 from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.reproduce import load_paper_reproduction_card, plan_card, reproduce
+from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
@@ -184,11 +185,15 @@ def test_quoted_variance_is_that_of_the_models_step(shipped):
 
 @pytest.mark.parametrize(
     ("changes", "has_estimate"),
-    [
-        (["compare.1.strategy=gossip"], False),
-        (["compare.1.strategy=fedbuff", "compare.1.server={kind: buffered, buffer: 2}", "devices={}"], False),
-        (["evaluate.held_out=0.25", "evaluate.clients=2", "data.test_per_client=0.2"], True),
-    ],
+    full_except(
+        [
+            (["compare.1.strategy=gossip"], False),
+            (["compare.1.strategy=fedbuff", "compare.1.server={kind: buffered, buffer: 2}", "devices={}"], False),
+            (["evaluate.held_out=0.25", "evaluate.clients=2", "data.test_per_client=0.2"], True),
+        ],
+        0,
+        2,
+    ),
 )
 def test_variance_column_is_empty_only_without_an_estimate(shipped, changes, has_estimate):
     columns = "card.columns=[test_accuracy, sampling_variance]"
@@ -258,7 +263,7 @@ def test_second_metric_gets_the_paired_differences_that_it_would_as_the_first(sh
     assert result.tables[-1].rows == (("stale", *(table.rows[1][2] for table in shipped.summary_tables)),)
 
 
-@pytest.mark.parametrize(("oracles", "marked"), [("[stale]", ["stale", "FedStale"]), ("[]", [])])
+@pytest.mark.parametrize(("oracles", "marked"), full_except([("[stale]", ["stale", "FedStale"]), ("[]", [])], 0))
 def test_added_method_that_reads_the_probabilities_joins_the_oracles(shipped, oracles, marked):
     added = ["fedstale", "fedstale:probabilities=estimated"]
     result, messages = run(f"card.oracles={oracles}", add=added, only=ONE_CELL)
@@ -287,12 +292,16 @@ def plan_added(method, *overrides, tune=()):
 
 @pytest.mark.parametrize(
     ("method", "weighted", "weights", "is_reported"),
-    [
-        ("./mine.py:Mine", 2, "examples", True),
-        ("fedavg:weights=uniform", 2, "uniform", False),
-        ("fedavg", 1, "uniform", False),
-        ("krum:f=0", 2, "uniform", True),
-    ],
+    full_except(
+        [
+            ("./mine.py:Mine", 2, "examples", True),
+            ("fedavg:weights=uniform", 2, "uniform", False),
+            ("fedavg", 1, "uniform", False),
+            ("krum:f=0", 2, "uniform", True),
+        ],
+        0,
+        3,
+    ),
 )
 def test_added_method_minimizes_what_all_entries_do(shipped, method, weighted, weights, is_reported):
     overrides = [f"compare.{k}.strategy={{name: fedstale, weights: examples}}" for k in range(weighted)]
@@ -303,7 +312,7 @@ def test_added_method_minimizes_what_all_entries_do(shipped, method, weighted, w
 
 @pytest.mark.parametrize(
     ("method", "tune", "rates"),
-    [("fedau", (), {1, 2}), ("fedyogi", (), {0.01, 0.02}), ("fedyogi", ["server_lr=3,4"], {3, 4})],
+    full_except([("fedau", (), {1, 2}), ("fedyogi", (), {0.01, 0.02}), ("fedyogi", ["server_lr=3,4"], {3, 4})], 1),
 )
 def test_server_rates_follow_the_added_methods_default(shipped, method, tune, rates):
     strategies, _ = plan_added(method, "card.tune.grid={client.lr: [1], strategy.server_lr: [1, 2]}", tune=tune)
@@ -365,20 +374,30 @@ def test_diverged_runs_are_recorded_and_reported(shipped, capsys):
 
 @pytest.mark.parametrize(
     ("options", "named"),
-    [
-        ("--add ./mine.py:Broken", "return 1 / 0"),
-        ("--add fedprox --tune mu=1", "proximal_mu"),
-        ("--add ./mine.py:Absent", "--add Absent"),
-        ("--add fedavgg", "--add fedavgg"),
-        ("--add fedau --tune cutoff=5,50", "--tune"),
-        ("--add fedau --tune cutof=5", "cutoff"),
-        ("--add fedau --tune beta=0.5", "beta"),
-        ("--tune client.lr=1", "--add"),
-        ("--only seed=9", "--only"),
-        ("--record tiny.yaml", "tiny.yaml:1"),
-        ("--set card.claims.0.setting=never", "card.claims.0.setting"),
-        ("--set card.oracles=[sage]", "card.oracles.0"),
-    ],
+    full_except(
+        [
+            ("--add ./mine.py:Broken", "return 1 / 0"),
+            ("--add fedprox --tune mu=1", "proximal_mu"),
+            ("--add ./mine.py:Absent", "--add Absent"),
+            ("--add fedavgg", "--add fedavgg"),
+            ("--add fedau --tune cutoff=5,50", "--tune"),
+            ("--add fedau --tune cutof=5", "cutoff"),
+            ("--add fedau --tune beta=0.5", "beta"),
+            ("--tune client.lr=1", "--add"),
+            ("--only seed=9", "--only"),
+            ("--record tiny.yaml", "tiny.yaml:1"),
+            ("--set card.claims.0.setting=never", "card.claims.0.setting"),
+            ("--set card.oracles=[sage]", "card.oracles.0"),
+        ],
+        0,
+        1,
+        3,
+        5,
+        7,
+        8,
+        9,
+        10,
+    ),
 )
 def test_mistakes_are_rejected_before_the_study_starts(shipped, capsys, options, named):
     assert main(["reproduce", "tiny.yaml", *options.split()]) == 2

@@ -13,6 +13,7 @@ from fedsim.analysis.explanation import write_explanation_files
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.run_folder.reader import read_folder, read_settings
+from tests.engine.matrix import full_except
 
 N = 8
 TOY = {
@@ -52,11 +53,15 @@ def read_matrix(run):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("participation", "larger"),
-    [
-        ({"kind": "schedule", "cohorts": [[0, 1, 2, 3]] * 40 + [[4, 5, 6, 7]] * 40}, "timing"),
-        ({"kind": "bernoulli", "probabilities": UNEQUAL}, "unequal participation"),
-        ({"kind": "uniform", "size": 4}, ""),
-    ],
+    full_except(
+        [
+            ({"kind": "schedule", "cohorts": [[0, 1, 2, 3]] * 40 + [[4, 5, 6, 7]] * 40}, "timing"),
+            ({"kind": "bernoulli", "probabilities": UNEQUAL}, "unequal participation"),
+            ({"kind": "uniform", "size": 4}, ""),
+        ],
+        0,
+        1,
+    ),
 )
 def test_the_cause_that_a_process_has_gets_the_blame(participation, larger, explain):
     explanation = explain({"participation": participation, "rounds": 80}, seeds=None)

@@ -17,6 +17,7 @@ from fedsim.study.execution import copied_runs, run_warnings
 from fedsim.study.execution.run_warnings import RunWarning, count_warnings, report_warning
 from fedsim.system.signals import Stopped
 from fedsim.tabular.skipped_rows import warn_once
+from tests.engine.matrix import full_except
 
 FIND_CANDIDATES = copied_runs._find_candidates
 BASE = {
@@ -55,7 +56,7 @@ def load_doubtful_data():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("parallel", [1, 2])
+@pytest.mark.parametrize("parallel", full_except([1, 2], 1))
 def test_a_warning_counts_the_runs_and_trials_that_it_concerns(parallel, caplog, capfd):
     data = {"dataset": "digits", "clients": 40, "partition": {"kind": "dirichlet", "alpha": 0.1}}
     scenario = BASE | {"data": data | {"test_per_client": 0.1}, "evaluate": {"clients": "all"}}

@@ -9,6 +9,7 @@ import yaml
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.study.cards.reproduce import reproduce
+from tests.engine.matrix import full_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -48,7 +49,9 @@ def read_search(folder):
     return json.loads(Path(folder, ".tuning.json").read_text())["search"]
 
 
-@pytest.mark.parametrize(("search", "out"), [("pattern", "study"), ("race", None), ("pattern", None), (None, None)])
+@pytest.mark.parametrize(
+    ("search", "out"), full_except([("pattern", "study"), ("race", None), ("pattern", None), (None, None)], 0, 1)
+)
 def test_a_study_keeps_its_search_without_the_key(search, out):
     first = compare(out, search=search)
     again = compare(out)

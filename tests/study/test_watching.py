@@ -15,6 +15,7 @@ from fedsim.study.comparison import tuning_watch
 from fedsim.study.comparison.compare import compare
 from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
 from fedsim.system.signals import Stopped
+from tests.engine.matrix import full_except
 from tests.service.conftest import listening
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
@@ -82,7 +83,9 @@ class Fragile(FedAvg):
         return super().ask(state, cohort)
 
 
-@pytest.mark.parametrize("tune", [{}, {"budget": 4}, {"budget": 4, "search": "race"}], ids=["grid", "climb", "race"])
+@pytest.mark.parametrize(
+    "tune", full_except([{}, {"budget": 4}, {"budget": 4, "search": "race"}], 1), ids=["grid", "climb", "race"]
+)
 def test_a_first_trial_that_fails_is_shown_as_failed(tune):
     seen = []
     tune = tune | {"grid": {"strategy.server_lr": [0.5, 1]}}
@@ -111,7 +114,7 @@ def test_an_interrupted_tuning_leaves_its_files_and_continues():
     assert len(run_study().tuning.frame) == len(pd.read_csv("study/tuning.csv")) == 10
 
 
-@pytest.mark.parametrize("key", ["service", "store"])
+@pytest.mark.parametrize("key", full_except(["service", "store"], "service"))
 def test_a_lab_sees_the_maps_live_and_counts_no_trial_as_a_result(key, tmp_path):
     seen = []
 

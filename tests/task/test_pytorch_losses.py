@@ -22,6 +22,7 @@ from fedsim.task.default_loss import adapt_loss
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
+from tests.engine.matrix import full_except
 from tests.task.helpers import IMAGES, ROWS, Pixels, build, find_warnings, make_scenario, train
 
 WEIGHTS = [1.0, 2.0, 5.0, 10.0]
@@ -249,7 +250,21 @@ def build_case(x, y, model, loss, client):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in (1, 2, 3))])
-@pytest.mark.parametrize("name", EXPECTED_KERNELS)
+@pytest.mark.parametrize(
+    "name",
+    full_except(
+        EXPECTED_KERNELS,
+        "weights",
+        "instance",
+        "ignored class",
+        "pos_weight",
+        "smoothing",
+        "masks",
+        "tokens",
+        "mse",
+        "kl",
+    ),
+)
 def test_steps_and_the_test_loss_are_those_of_a_plain_loop(name, seed):
     x, y, model, loss, plain_loss = draw_case(name, np.random.default_rng(seed))
     kernels = {}
@@ -437,7 +452,13 @@ def test_the_accuracy_of_a_model_with_a_sigmoid_reads_probabilities(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
-    [{"kind": "cross_entropy", "class_weights": "balanced"}, {"kind": "torch.nn:MultiMarginLoss", "weight": WEIGHTS}],
+    full_except(
+        [
+            {"kind": "cross_entropy", "class_weights": "balanced"},
+            {"kind": "torch.nn:MultiMarginLoss", "weight": WEIGHTS},
+        ],
+        0,
+    ),
 )
 def test_engines_resumes_and_studies_have_equal_bits(loss, tmp_path, quick_hosts, quick_studies):
     np.savez(tmp_path / "data.npz", x=ROWS, y=LABELS)

@@ -11,6 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from fedsim.core import FedsimError, ScenarioError
 from fedsim.engine.experiment.warnings import log_warnings
+from tests.engine.matrix import full_except
 from tests.task.helpers import IMAGES, ROWS, build, train
 from tests.task.test_pytorch_losses import LABELS, assert_equals_plain_loop
 
@@ -65,14 +66,19 @@ def test_both_heads_train_as_in_a_plain_loop(x, model, client):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
-    [
-        {},
-        {"client__precision": "bfloat16"},
-        {"client__sam_rho": 0.05},
-        {"model": DICT | {"frozen": "body"}},
-        {"strategy": "scaffold"},
-        {"privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 0.0}},
-    ],
+    full_except(
+        [
+            {},
+            {"client__precision": "bfloat16"},
+            {"client__sam_rho": 0.05},
+            {"model": DICT | {"frozen": "body"}},
+            {"strategy": "scaffold"},
+            {"privacy": {"kind": "dp_sgd", "clip": 1.0, "noise": 0.0}},
+        ],
+        0,
+        1,
+        3,
+    ),
 )
 def test_a_run_trains_the_second_head_and_scores_the_logits(keys, tmp_path, caplog):
     keys = {"model": TUPLE, "task": {"loss": both}, "client__lr": 0.1, "rounds": 1} | keys

@@ -58,7 +58,7 @@ def check_views(printed, metric, *, on_training=False):
     assert {"training" in str(view) for view in views} == {on_training}
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 12))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 12))])
 def test_every_view_names_one_metric_with_one_value(seed):
     draw = random.Random(seed)
     pattern = [*OWN_MODELS][seed % 3]

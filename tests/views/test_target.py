@@ -16,6 +16,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_answer
 from fedsim.analysis.views.target import build_target_table
 from fedsim.store.database import Store
+from tests.engine.matrix import full_except
 from tests.service.conftest import listening
 from tests.service.test_page import BUSY_MS, browser, tab  # noqa: F401
 from tests.views.studies import study
@@ -42,11 +43,15 @@ def _work_in_an_empty_folder(tmp_path, monkeypatch, quick_studies):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "keys", "options"),
-    [
-        ("compare", METHODS | {"across": RATES}, ["--target=test_accuracy=0.4"]),
-        ("compare", METHODS | STOP, []),
-        ("sweep", STOP | {"sweep": RATES | {"seed": [1, 2]}}, []),
-    ],
+    full_except(
+        [
+            ("compare", METHODS | {"across": RATES}, ["--target=test_accuracy=0.4"]),
+            ("compare", METHODS | STOP, []),
+            ("sweep", STOP | {"sweep": RATES | {"seed": [1, 2]}}, []),
+        ],
+        0,
+        2,
+    ),
 )
 def test_the_costs_equal_a_calculation_from_the_rounds(command, keys, options):
     printed = study(command, TIMED | keys, *options, "--quiet")
