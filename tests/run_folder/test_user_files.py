@@ -56,6 +56,7 @@ CALLS = [
     f"compare s.yaml --strategies fedavg --seeds 1 --across client.lr=0.1,0.2 {TARGET} {STUDY} --overwrite",
     f"sweep grid.yaml {TARGET} {STUDY}",
     f"explain s.yaml --seeds 2 {STUDY}",
+    f"phase s.yaml --x {AXES[0]} --y {AXES[1]} --family fedavg,mifa --seeds 2 --trials 0 {STUDY}",
     f"reproduce card.yaml {STUDY}",
     "data s.yaml --out named.png",
     "participation s.yaml --out pictures",
@@ -73,12 +74,7 @@ CALLS = [
     *("validate s.yaml", "list strategies", "plan s.yaml", "verify stored"),
     *("runs --store fedsim.db", "tag stored best", "delete stored --folders --yes"),
 ]
-SLOW_CALLS = [
-    "demo -q --out run --overwrite",
-    f"flower-app {APP} --nodes 2 --out run --overwrite",
-    "check fedavg",
-    f"phase s.yaml --x {AXES[0]} --y {AXES[1]} --family fedavg,mifa --seeds 2 --trials 0 {STUDY}",
-]
+SLOW_CALLS = ["demo -q --out run --overwrite", f"flower-app {APP} --nodes 2 --out run --overwrite", "check fedavg"]
 FUNCTIONS = {
     "run": lambda: fedsim.run("s.yaml", out="run", overwrite=True),
     "resume": lambda: fedsim.resume("stored", rounds=4),

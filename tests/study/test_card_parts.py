@@ -263,7 +263,7 @@ def test_second_metric_gets_the_paired_differences_that_it_would_as_the_first(sh
     assert result.tables[-1].rows == (("stale", *(table.rows[1][2] for table in shipped.summary_tables)),)
 
 
-@pytest.mark.parametrize(("oracles", "marked"), full_except([("[stale]", ["stale", "FedStale"]), ("[]", [])], 0))
+@pytest.mark.parametrize(("oracles", "marked"), [("[stale]", ["stale", "FedStale"]), ("[]", [])])
 def test_added_method_that_reads_the_probabilities_joins_the_oracles(shipped, oracles, marked):
     added = ["fedstale", "fedstale:probabilities=estimated"]
     result, messages = run(f"card.oracles={oracles}", add=added, only=ONE_CELL)

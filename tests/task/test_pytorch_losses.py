@@ -261,7 +261,8 @@ def build_case(x, y, model, loss, client):
         "smoothing",
         "masks",
         "tokens",
-        "mse",
+        "bce",
+        "counts",
         "kl",
     ),
 )
