@@ -69,6 +69,15 @@ def test_a_fixed_grid_has_no_margin_and_a_later_budget_climbs():
     assert read_search(compare("study", budget=3).folder) == "climb"
 
 
+def test_a_damaged_note_is_named_with_the_search_that_continues(caplog):
+    note = compare("study", budget=1, search="pattern").folder / ".tuning.json"
+    assert ".tuning.json" not in caplog.text
+    note.write_text(note.read_text()[:5])
+    compare("study", budget=1)
+    (warning,) = (text for text in caplog.messages if ".tuning.json" in text)
+    assert "climb" in warning
+
+
 def test_an_unknown_stored_search_is_refused():
     note = compare("study", budget=1).folder / ".tuning.json"
     note.write_text(note.read_text().replace("climb", "anneal"))

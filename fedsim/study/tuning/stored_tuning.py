@@ -61,6 +61,12 @@ def _read_note(folder: Path) -> StoredTuning | None:
         elif release is None and note.get(_WRITTEN_BY) != _CURRENT_RELEASE:
             release = note.get(_WRITTEN_BY, "0.9")
         return StoredTuning(release, str(note["search"]))
+    return None
+
+
+def _read_folder(folder: Path) -> StoredTuning | None:
+    if stored := _read_note(folder):
+        return stored
     trials = list_stored_runs(folder / TUNING_FOLDER)
     # The trials may have been deleted to save space. With `across`, each setting's folder has their table.
     if not (trials or (folder / TUNING_FILE).exists() or any(folder.glob(f"*/{TUNING_FILE}"))):
@@ -76,7 +82,7 @@ def _read_note(folder: Path) -> StoredTuning | None:
 
 def find_stored_tuning(folder: Path, record_files: Iterable[Path] = ()) -> StoredTuning:
     """Return how the tuning in a folder, or in a card's records, began."""
-    if stored := _read_note(folder):
+    if stored := _read_folder(folder):
         return stored
     records = (record for file in record_files for record in read_records(file).values())
     trials = [record.summary for record in records if record.trial is not None]
@@ -101,7 +107,13 @@ def continue_as(request: HyperparameterTuningOptions, stored: StoredTuning) -> H
 def note_tuning(folder: Path, request: HyperparameterTuningOptions) -> None:
     """Record how a study is tuned, and warn if that is an earlier release's way, or differs from the last call's."""
     now = StoredTuning(request.release, choose_search(request, request.stored_search).name)
-    before = _read_note(folder) or now
+    before = _read_folder(folder) or now
+    if (folder / NOTE_FILE).exists() and _read_note(folder) is None:
+        log.warning(
+            "%s: is damaged, so the study continues with the search %r; set `tune.search` if it began with another",
+            folder / NOTE_FILE,
+            now.search,
+        )
     # Releases up to 0.10 noted a fixed grid as a pattern search.
     has_same_search = before.search == now.search or (before.search, now.search) == ("pattern", GRID)
     if before.release != now.release or not has_same_search:
