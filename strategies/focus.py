@@ -11,12 +11,13 @@ The rule needs no participation probabilities. With exact gradients, it converge
 problem however unequally the clients take part.
 
 **Its step grows with the number N of clients**, because nothing is divided by N. It is N/K times FedAvg's, so divide a
-rate that suits FedAvg by N/K, or set `server_lr`. With K = 1, FOCUS is `mifa` with `server_lr: N`.
+rate that suits FedAvg by N/K, or set `server_lr`. With K = 1 and `on_empty: apply`, FOCUS is `mifa` with
+`server_lr: N`.
 
 A client's update is -lr g_i, so that is what is clipped, compressed and measured. Each client stores two vectors: this
 update, which is rescaled if the learning rate changes, and h_i as the server has decoded it. Clients may take different
 numbers of steps, but only of plain SGD. Weight decay and a proximal term are part of f_i. `weights: examples`
-multiplies each term of y by N times the client's weight. The authors use none of these three.
+multiplies each term of y by N times the client's weight. The authors use no unequal steps, penalties or weights.
 
 In an empty round, `on_empty: skip` leaves the model unchanged, as the authors' neural experiments do. `apply` moves it
 by -lr y, as their convex ones do.

@@ -40,7 +40,8 @@ The defaults differ from the authors' code in five ways. `preset: yeganeh2022` f
 
 The preset also sets `after: 40`, `distance: 5`, `inner: {name: fedavg, weights: examples}` and the step size
 m = 1 - 0.54 (r - 1) / 1280 for the rounds r up to 1,320. The authors discard BatchNorm's statistics, so add
-`model.buffers: reset`. A cluster with fewer than five available clients takes them all, where their code fails.
+`model.buffers: reset` for a model with such layers. A cluster with fewer than five available clients takes them all,
+where their code fails.
 Any of the first three options makes the server hold all clients' updates at once. The mean of `members` bypasses
 `inner`, the codec, attacks on the updates and privacy noise.
 
