@@ -9,9 +9,9 @@ from functools import wraps
 from inspect import isfunction
 from typing import Any
 
-from fedsim.compat.descriptors import HiddenField, HiddenHelper
+from fedsim.compat.descriptors import HiddenAttribute, HiddenField, HiddenHelper
 from fedsim.compat.name_clashes import HIDDEN_OPTIONS, is_earlier_helper, is_unrelated_field
-from fedsim.compat.signatures import list_users_members
+from fedsim.compat.signatures import assigns_attribute, list_users_members
 from fedsim.compat.type_hints import get_annotations, signature
 
 log = logging.getLogger("fedsim")
@@ -40,6 +40,9 @@ def _adapt(cls: type, names: Collection[str]) -> None:
     for one in reversed(cls.__mro__):
         if not one.__module__.startswith("fedsim."):
             annotations |= get_annotations(one)
+    for name in set(names).difference(members, annotations):
+        if _is_frozen_field(cls, name) and any(assigns_attribute(member, name) for member in members.values()):
+            _keep_own_attribute(cls, name)
     for name in _LOSS_OPTIONS.intersection(names).difference(members, annotations):
         if _is_set_by_constructor(members, name):
             base = next(base for base in cls.__mro__ if name in vars(base))
@@ -59,6 +62,25 @@ def _adapt(cls: type, names: Collection[str]) -> None:
             expected = getattr(base, name)
             if len(signature(member).parameters) < len(signature(expected).parameters):
                 type.__setattr__(cls, name, _drop_added_arguments(member, expected))
+
+
+def _is_frozen_field(cls: type[Any], name: str) -> bool:
+    return name in getattr(cls, "__dataclass_fields__", ()) and cls.__dataclass_params__.frozen
+
+
+def _keep_own_attribute(cls: type[Any], name: str) -> None:
+    """Let a plain subclass of a frozen dataclass assign an attribute that has the name of a later field."""
+    base = next((base for base in cls.__mro__ if base.__module__.startswith("fedsim.") and name in vars(base)), None)
+    if base is None:
+        return
+    own_name = f"_own_{name}"
+    inherited = cls.__setattr__
+
+    def set_attribute(self: Any, key: str, value: Any) -> None:
+        inherited(self, own_name if key == name else key, value)
+
+    type.__setattr__(cls, name, HiddenAttribute(base, name, own_name))
+    type.__setattr__(cls, "__setattr__", set_attribute)
 
 
 def _is_set_by_constructor(members: Mapping[str, Any], name: str) -> bool:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import MISSING, Field
 from inspect import getattr_static
+from operator import attrgetter
 from typing import Any
 
 from fedsim.compat.keywords import accept_current_keywords
@@ -98,6 +99,13 @@ class HiddenField(HiddenHelper):
             member = getattr_static(self.base, self.name)
             return member.__get__(instance, owner) if hasattr(type(member), "__get__") else member
         return _read_field(instance, self.name, self.helper)
+
+
+class HiddenAttribute(HiddenHelper):
+    """An attribute that a user's class assigns, with the name of a later field. Its value is kept under `own_name`."""
+
+    def __init__(self, base: type, name: str, own_name: str) -> None:
+        super().__init__(base, name, property(attrgetter(own_name)))
 
 
 class OwnField:

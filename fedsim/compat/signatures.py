@@ -103,6 +103,19 @@ def _count_arguments(member: Any) -> tuple[int, int]:
     return required, (implicit + len(named) if len(named) == len(parameters) else sys.maxsize)
 
 
+def assigns_attribute(member: Any, name: str) -> bool:
+    """Return whether a method has the statement `self.NAME = ...`."""
+    if not isfunction(member) or name not in member.__code__.co_names or not member.__code__.co_argcount:
+        return False
+    instance = member.__code__.co_varnames[0]
+    for load, store in pairwise(dis.get_instructions(member)):
+        # From Python 3.13, one instruction can load two variables.
+        loaded = load.argval if isinstance(load.argval, tuple) else (load.argval,)
+        if (store.opname, store.argval) == ("STORE_ATTR", name) and loaded[-1] == instance:
+            return True
+    return False
+
+
 def mentions(member: Any, name: str) -> bool:
     """Return whether a method's code uses an attribute or a global of this name."""
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from inspect import isfunction
 
-from fedsim.compat.descriptors import HiddenField, HiddenHelper
+from fedsim.compat.descriptors import HiddenAttribute, HiddenField, HiddenHelper
 from fedsim.compat.signatures import (
     accepts,
     count_equal_names,
@@ -77,7 +77,7 @@ def explain_unused_methods(cls: type, role: type) -> Iterator[str]:
     hooks = list_hook_methods(cls) if can_have_hooks(role) else frozenset()
     for name, member in list_users_members(cls).items():
         reason: str | None
-        if isinstance(member, HiddenField):
+        if isinstance(member, HiddenField | HiddenAttribute):
             reason = None
         elif isinstance(member, HiddenHelper):
             reason = _explain_helper(member)
