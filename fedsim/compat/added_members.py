@@ -74,7 +74,7 @@ def _keep_own_attribute(cls: type[Any], name: str) -> None:
     if base is None:
         return
     own_name = f"_own_{name}"
-    inherited = cls.__setattr__
+    inherited: Any = cls.__setattr__
 
     def set_attribute(self: Any, key: str, value: Any) -> None:
         inherited(self, own_name if key == name else key, value)
