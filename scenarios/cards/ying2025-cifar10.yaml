@@ -44,7 +44,9 @@ card:
     - >-
       the clients' shares of each class come from the authors' seed, but the images that even out their sizes differ. A
       client has 1,562 or 1,563 images, where the authors' have 1,562
-    - clients shuffle their images for each epoch; the authors' clients read them in a fixed order
+    - >-
+      clients shuffle their images for each epoch, and every batch has 128. The authors' clients read them in a fixed
+      order, and end each epoch with a batch of 26
     - >-
       the logs of the baselines are not compared, and support no claim here. In the code of this commit, FedAU gives all
       participants the same weight, FedAvg's and FedAU's clients overwrite the server's model if they share its device,
@@ -57,5 +59,5 @@ card:
     - {of: focus, value: 0.610, tolerance: 0.05, where: the log}
   claims:
     - {says: FOCUS reaches the logged 61.0% after 2000 rounds, of: focus, within: 0.610, by: 0.05}
-  hours: {full: 0.7, quick: 0.02}
+  hours: {full: 0.5, quick: 0.02}
   quick: {rounds: 50, card.seeds: 1}
