@@ -21,7 +21,7 @@ NOTICE = """\
 [claims and verdicts](../../../docs/reference/paper-reproductions.md#claims-and-verdicts).*"""
 VERDICTS = {"holds": "**holds**", "fails": "**fails**"}
 """The two decided verdicts as the page prints them. Any other verdict is printed as "undecided"."""
-UNLISTED = ("hu2024-walk", "ying2025-cifar10", "ying2025-convex")
+UNLISTED = ("hu2024-walk", "ying2025-convex")
 """The recorded cards whose reference values are not on the page of published numbers."""
 
 

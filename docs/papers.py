@@ -71,6 +71,7 @@ SOURCES = {
     "li2022-fashion": "Flower's NIID-Bench",
     "guo2025-mnist": "Guo et al.",
     "pfllib-fashion": "PFLlib",
+    "ying2025-cifar10": "FOCUS's log",
 }
 """The cards on the page of published numbers, each with the protocol that got the first verdict."""
 Result = Mapping[str, Any]
@@ -295,7 +296,7 @@ def _count_experiments(results: Mapping[str, Result]) -> str:
         f"Of [{counts.total()} published experiments](docs/explanation/published-numbers.md) that we repeated, "
         f"{counts[Outcome.MET]} match within tolerances fixed beforehand,\n"
         f"{counts[Outcome.BOUNDED]} is tested only against upper bounds, "
-        f"{counts[Outcome.CHANGED]} missed until we changed the comparison, and {counts[Outcome.MISSED]} still misses."
+        f"{counts[Outcome.CHANGED]} missed until we changed the comparison, and {counts[Outcome.MISSED]} still miss."
     )
 
 

@@ -23,7 +23,8 @@ In an empty round, `on_empty: skip` leaves the model unchanged, as the authors' 
 by -lr y, as their convex ones do.
 
 Checked against: eight rounds of the authors' client and server classes (BichengYing/FedASL, commit 72ea664), to 1e-5.
-The paper's text was not compared.
+The paper's text was not compared. The card `ying2025-convex` matches the authors' notebook. `ying2025-cifar10` misses
+their log, because its runs collapse repeatedly at their learning rate.
 """
 
 from __future__ import annotations
