@@ -15,6 +15,7 @@ def full_except(cases: Iterable[Any], *quick: int | str) -> list[Any]:
     """
     params, unused = [], set(quick)
     for position, case in enumerate(cases):
+        assert not hasattr(case, "marks"), "pass plain values, not pytest.param"
         chosen = {position, case if isinstance(case, str) else position} & set(quick)
         unused -= chosen
         values = case if isinstance(case, tuple) else (case,)

@@ -6,7 +6,6 @@ from fedsim.core import ScenarioError
 from fedsim.optimizers import server
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.strategies import corrections, get_catalog
-from tests.engine.matrix import full_except
 from tests.research.test_branch import branch
 
 ESTIMATED = {"probabilities": "estimated"}
@@ -69,7 +68,7 @@ def outcome(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("key", "name", "options"), full_except(list(list_rules()), 0))
+@pytest.mark.parametrize(("key", "name", "options"), list(list_rules()))
 def test_each_numeric_option_is_applied_or_refused(key, name, options, train):
     section = key.rpartition(".")[0]
     keys = {"rounds": 2, "strategy.name": "fedavg", "data.partition.alpha": 0.5, key: name}
