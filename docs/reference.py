@@ -89,7 +89,8 @@ further methods are not strategies, and have no entry:
 
 - **FedIns**, in the repository's `examples/fedins`, follows the equations of its authors' code (chunmeifeng/FedIns,
   commit 0918734). Its loss and steps equal a plain calculation for one image at a time, and its pool for ViT-B/16 has
-  their number of parameters. Their code was not run, and no experiment was repeated.
+  their number of parameters. Their code was not run. In a much smaller experiment than theirs, the pool beats a
+  single entry; the example's README has the result and its limits.
 - The **[self-repellent walk](../how-to/decentralized-training.md#random-walks)** was checked against the limit of its
   error, which fedsim derives itself. Neither the paper's text nor its authors' code was compared.
 """

@@ -29,5 +29,5 @@ card:
   seeds: 3
   claims:
     - {says: A pool of 25 entries is more accurate than a single entry, of: pool 25, above: pool 1}
-  hours: {full: 1.5, quick: 0.1}
+  hours: {full: 0.8, quick: 0.1}
   quick: {rounds: 1, client.local_epochs: 1, data.test_images: 50, card.seeds: 1, card.tune: null}
