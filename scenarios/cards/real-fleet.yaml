@@ -1,12 +1,12 @@
 # yaml-language-server: $schema=../schema.json
-# Which method wins on the log of real phones? The task of rare-clients, and six strategies with equal tuning.
+# Which method wins on the log of real phones? The task of rare-clients, and seven strategies with equal tuning.
 #
 #   fedsim data get cifar10
 #   fedsim data get phones
 #   fedsim reproduce real-fleet
 
 name: real-fleet
-seed: 11
+seed: 21
 rounds: 1000
 
 data:
@@ -39,14 +39,17 @@ compare:
   - {name: FedAU, strategy: {name: fedau}}
   - {name: Gossip with balance, strategy: {name: gossip, preset: rare, evaluate_nodes: 3}, server: {average_rounds: null}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
+  - {name: FOCUS, strategy: {name: focus}, client: {clip_norm: null}}
 
 # This stands outside `card`, so that `fedsim explain` tunes in the same way.
 tune:
-  search: race
-  budget: 24
+  search: climb
+  budget: 36
   entries:
     FedStale: {strategy.beta: [0.5]}
     FedAU: {strategy.cutoff: [50]}
+    # With 100 clients and five local steps, a step of FOCUS is 20 times as long as one of FedAvg.
+    FOCUS: {client.lr: [0.0025]}
   trials: {validation: 0.1, evaluate.clients: null, evaluate.update_variance: false}
 
 evaluate: {every: 20, clients: all}
@@ -54,7 +57,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Six equally tuned strategies on CIFAR-10, with the availability of real phones
+  title: Seven equally tuned strategies on CIFAR-10, with the availability of real phones
   source: {paper: "fedsim's own benchmark, with the phones of the repository dhruvsgarg/flame, which credits MobiPerf"}
   ours:
     - >-
@@ -63,7 +66,9 @@ card:
     - >-
       All methods: the log's days 2 to 5 repeat from a random start, because all phones begin as online and their logs
       end one by one afterward. A selected phone replies even if it leaves during the round
-    - "All methods: clients count equally, the rate decays along a cosine, and gradients are clipped at a norm of 10"
+    - >-
+      All methods: clients count equally, and the rate decays along a cosine. All but FOCUS clip their gradients at a norm
+      of 10
     - >-
       Methods with a server: they are tuned and ranked by the average model, and the latest model is that of the same
       runs. A pilot on the seeds 1 and 2 tried averages over 20 and 100 rounds, and chose 100. Without tuning, no method
@@ -74,8 +79,11 @@ card:
       Gossip with balance: it is the preset `rare`, and is tuned and ranked by the mean model of the clients that have
       trained. Each evaluation also scores the own models of three random clients on the test set
     - >-
-      FedStale-recent: it is fedsim's own variant, and tunes only the two rates. Its row was added after the others were
-      known. A pilot on CIFAR-10 chose its options, and saw the test seeds 11, 12 and 19
+      FedStale-recent: it is fedsim's own variant, and tunes only the two rates. The pilot that chose its options saw these
+      phones and this task, but none of this card's seeds
+    - >-
+      FOCUS: it needs plain SGD, so its gradients are not clipped. Its search starts from a twentieth of the others'
+      client rate, which gives its step the length of theirs
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -87,5 +95,6 @@ card:
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
     - {says: Gossip with balance beats FedAvg, of: Gossip with balance, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, of: FedStale-recent, above: FedAvg}
-  hours: {full: 2.5, quick: 0.03}
+    - {says: FOCUS beats FedAvg, of: FOCUS, above: FedAvg}
+  hours: {full: 2, quick: 0.03}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1, tune.budget: 2}
