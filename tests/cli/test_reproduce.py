@@ -346,12 +346,14 @@ def test_benchmark_takes_a_trace_as_its_page_says() -> None:
 @pytest.mark.usefixtures("stand_ins")
 def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
     fleet, benchmark = map(load_paper_reproduction_card, ("real-fleet", "rare-clients"))
-    for key in ("seed", "rounds", "data", "model", "client", "evaluate"):
+    for key in ("rounds", "data", "model", "client", "evaluate"):
         assert getattr(fleet, key) == getattr(benchmark, key)
     plan = plan_card(fleet)
     (part,) = plan.parts
-    assert (len(plan.seeds), part.grid.num_trials, len(part.grid.searches)) == (10, 24, 6)
-    assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None, 100]
+    assert ([*plan.seeds], part.grid.search.name, part.grid.num_trials) == ([*range(21, 31)], "climb", 36)
+    assert all(search.keys[0] == "client.lr" for search in part.grid.searches.values())
+    assert [*part.grid.searches] == [*part.scenarios]
+    assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None, 100, 100]
 
 
 @pytest.mark.usefixtures("stand_ins")

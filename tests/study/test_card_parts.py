@@ -5,12 +5,14 @@ import shutil
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
+from benchmarks.repeat import repeat
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.views.card import read_values, stack_for_paper
 from fedsim.analysis.views.table import Table
@@ -127,6 +129,23 @@ def test_stored_bytes_include_the_servers_optimizer_and_correction(shipped):
     assert stored["fedadam"] >= stored["plain"] + 2 * 8 * 4
     assert stored["scaffold"] >= stored["plain"] + 5 * 8 * 4
     assert stored["fedawe"] >= stored["plain"] + 4 * 8 * 4
+
+
+def test_a_recorded_run_repeats_only_if_its_bits_or_its_machine_allow_it(shipped, monkeypatch):
+    file = Path("results/tiny.jsonl")
+    records = [json.loads(line) for line in file.read_text().splitlines()]
+    first = {(one["setting"], one["entry"]): one for one in records if one["seed"] == 1}
+    for cell in [("often", "stale"), ("seldom", "plain"), ("seldom", "stale")]:
+        first[cell]["summary"]["params_sha256"] = "other"
+        if cell[0] == "seldom":
+            first[cell]["summary"]["machine"]["processor"] = "other"
+    for one in records:
+        if (one["setting"], one["entry"], one["trial"]) == ("seldom", "stale", None):
+            one["curves"]["test_accuracy"][1][-1] = 0.0
+    file.write_text("".join(json.dumps(one) + "\n" for one in records))
+    monkeypatch.setattr("benchmarks.repeat.reproduce", partial(reproduce, parallel=1))
+    outcomes = {line.partition(", seed")[0]: is_repeated for line, is_repeated in repeat("tiny.yaml")}
+    assert outcomes == {"often, plain": True, "often, stale": False, "seldom, plain": True, "seldom, stale": False}
 
 
 def test_parts_merge_into_the_whole_without_their_folders(shipped):
