@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import nan
 from typing import Any
 
-from rare_clients import AVERAGED, FLEET, SERIES, TASKS, Result
+from rare_clients import AVERAGED, FLEET, FOCUS, SERIES, TASKS, Result
 
 from fedsim.analysis.render.markdown import escape_markdown, join_cells
 from fedsim.analysis.results.paired_statistics import PairedDifference
@@ -116,13 +116,18 @@ def format_card(result: Mapping[str, Any], results: Sequence[Mapping[str, Any]])
         for claim in result["claims"]
     ]
     yield join_cells(("claim", "verdict", "difference", "test"), rows, ())
+    if card.tuned_in:
+        yield (
+            f"The methods keep the settings that [{card.tuned_in}]({card.tuned_in}.md) chose. The verdicts hold for "
+            "these settings, and leave out that card's tuning margins."
+        )
     claimed_metrics = {claim["metric"] for claim in result["claims"]} | {"published"}
     if "runs" in result:
         # The report on published numbers shows the other tables.
         claimed_metrics = {"tuning"} if "settings" in result else claimed_metrics | {"tuning", "summary"}
     if name in UNLISTED:
         claimed_metrics |= {"published"}
-    if name in (*TASKS, *SERIES, FLEET, *AVERAGED):
+    if name in (*TASKS, *SERIES, FLEET, FOCUS, *AVERAGED):
         claimed_metrics |= {"summary", "differences"}
     for table in result["tables"]:
         if table["metric"] in claimed_metrics:

@@ -30,6 +30,7 @@ from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_s
 from rare_clients import (
     AVERAGED,
     FLEET,
+    FOCUS,
     REMEDIES,
     SERIES,
     TASKS,
@@ -38,8 +39,10 @@ from rare_clients import (
     tabulate,
     tabulate_averaged,
     tabulate_fleet,
+    tabulate_focus,
     tabulate_gossip,
     tabulate_headline,
+    tabulate_margins,
     tabulate_recent,
     tabulate_remedies,
 )
@@ -105,7 +108,7 @@ def save_results(folders: Sequence[str]) -> None:
         name = result["card"]
         overrides = [*OVERRIDES.get(name, ())]
         is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
-        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *AVERAGED, *REMEDIES) and is_changed:
+        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, FOCUS, *AVERAGED, *REMEDIES) and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         if name in SOURCES and not any(table["metric"] in ("published", "summary") for table in result["tables"]):
@@ -163,6 +166,8 @@ def build_pages() -> dict[str, str]:
         "remedies": join_cells(*tabulate_remedies(recorded)),
         "averaged": join_cells(*tabulate_averaged(recorded)),
         "results": join_cells(*tabulate(read_columns(recorded, TASKS))),
+        "margins": join_cells(*tabulate_margins(read_columns(recorded, TASKS))),
+        "focus": join_cells(*tabulate_focus(recorded)),
         "gossip": join_cells(*tabulate_gossip(recorded)),
         "series": join_cells(*tabulate(read_columns(recorded, SERIES))),
     }

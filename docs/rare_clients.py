@@ -10,12 +10,13 @@ from statistics import fmean
 from typing import Any
 
 from fedsim.analysis.render.figures import render_panels_png
-from fedsim.analysis.results.paired_statistics import Paired, PairedDifference
-from fedsim.analysis.views.chart import AxisOptions, Level, Line, Mark, Plot, label_positions
+from fedsim.analysis.results.paired_statistics import Paired, PairedDifference, is_within_margin
+from fedsim.analysis.views.chart import AxisOptions, Boxes, Level, Line, Mark, Plot, label_positions
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
 SERIES = {"rare-clients-length": "", "rare-clients-availability": ""}
 FLEET = "real-fleet"
+FOCUS = "rare-clients-focus"
 AVERAGED = ("rare-clients-average", "rare-clients-average-daily")
 REMEDIES = ("real-fleet-remedies", "rare-clients-remedies")
 RECENT = "FedStale-recent"
@@ -26,11 +27,18 @@ GOSSIP_METRICS = {
     "Gossip": ["test_accuracy", "node_accuracy_mean"],
     "Gossip with balance": ["test_accuracy", "node_accuracy_mean"],
 }
-HEADLINE_METHODS = {name: name for name in ("FedAvg", "FedVARP", "FedStale", "FedAU")} | {
-    "Gossip": "Gossip with balance"
+HEADLINE_METHODS = {
+    "FedAvg": "FedAvg",
+    "`fedstale_recent`": RECENT,
+    "FedAU": "FedAU",
+    "FedStale": "FedStale",
+    "FedVARP": "FedVARP",
+    "FOCUS": "FOCUS",
+    "Gossip": "Gossip with balance",
 }
 """The README's columns, with their labels in the cards."""
-MARKS = {"above": "▲", "below": "▼", "": ""}
+UNDERTUNED = 1.5
+"""A method on the phones is undertuned if its margin exceeds this many points."""
 Result = Mapping[str, Any]
 
 
@@ -50,9 +58,8 @@ class Column:
             return ""
         parts = []
         for paired in self.metrics.values():
-            mean, difference = paired.intervals[label], paired.differences.get(label)
-            mark = MARKS[difference.sign_if_significant] if difference else ""
-            parts.append(f"{mean.mean:.1f}{mark}" if mean.count else "–")
+            mean = paired.intervals[label]
+            parts.append(f"{mean.mean:.1f}{_mark(paired, label)}" if mean.count else "–")
         accuracy = self.metrics["test_accuracy"]
         diverged = len(accuracy.values[label]) - accuracy.intervals[label].count
         return " / ".join(parts) + f" ({diverged} diverged)" * bool(diverged)
@@ -66,15 +73,40 @@ def read_columns(results: Mapping[str, Result], cards: Mapping[str, str]) -> lis
             entries = comparison["strategies"]
             if any(f"{entry['label']}, {setting}" in results[name]["not_run"] for entry in entries):
                 continue
-            level = comparison["difference_level"]
-            metrics = {
-                metric: Paired({e["label"]: _read_percent(e, metric) for e in entries}, "FedAvg", level=level)
-                for metric in METRICS
-                if metric in entries[0]["measures"]
-            }
+            metrics = {metric: _pair(comparison, metric) for metric in METRICS if metric in entries[0]["measures"]}
             # Both series have the setting `unequal`, and the second has more methods.
             columns[task, setting] = Column(f"{task}, {setting}" if task else setting, metrics)
     return [*columns.values()]
+
+
+def _pair(comparison: Result, metric: str = "test_accuracy", without: tuple[int, ...] = ()) -> Paired:
+    """Pair a metric by seed, in percent, with the card's baseline. Tuning margins apply only to the test accuracy."""
+    scores = {}
+    for entry in comparison["strategies"]:
+        values = zip(comparison["seeds"], _read_percent(entry, metric).values(), strict=True)
+        scores[entry["label"]] = {seed: value for seed, value in values if seed not in without}
+    margins = {}
+    if metric == "test_accuracy" and (tuning := comparison.get("tuning")):
+        margins = {label: 100 * margin for label, margin in tuning["margins"].items() if margin is not None}
+    return Paired(
+        scores, comparison["baseline"], level=comparison["difference_level"], margins=margins, better="higher"
+    )
+
+
+def _mark(paired: Paired, label: str) -> str:
+    """Return a filled triangle if a difference survives the loser's margin, and a hollow one if it is only measured."""
+    difference = paired.differences.get(label)
+    if difference is None or not (difference.sign_if_significant or is_within_margin(difference)):
+        return ""
+    is_ahead = difference.mean > 0
+    loser = paired.baseline if is_ahead else label
+    if difference.sign_if_significant and loser in paired.margins:
+        return "▲" if is_ahead else "▼"
+    return "△" if is_ahead else "▽"
+
+
+def _format_margin(paired: Paired, label: str) -> str:
+    return f"{paired.margins[label]:.1f}" if label in paired.margins else "unknown"
 
 
 def _read_percent(entry: Result, metric: str) -> dict[int, float]:
@@ -87,6 +119,13 @@ def tabulate(columns: list[Column]) -> tuple[list[str], list[list[str]]]:
     labels = dict.fromkeys(label for column in columns for label in column.labels)
     rows = [[label, *(column.format_cell(label) for column in columns)] for label in labels]
     return ["all data / rarest tenth", *(column.title for column in columns)], rows
+
+
+def tabulate_margins(columns: list[Column]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and a row with each method's tuning margins."""
+    pairs = [column.metrics["test_accuracy"] for column in columns]
+    rows = [[label, *(_format_margin(paired, label) for paired in pairs)] for label in columns[0].labels]
+    return ["tuning margin", *(column.title for column in columns)], rows
 
 
 def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
@@ -107,22 +146,36 @@ def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list
 
 
 def tabulate_headline(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
-    """Return a header, and the main methods' accuracies on the phones and under `unequal`."""
+    """Return a header, and the main methods' accuracies, verdicts and margins on the phones and under `unequal`."""
     comparisons = {
-        "Each client is online when a random real phone was (averaged models)": results[FLEET]["comparison"],
-        "A client's labels decide how often it is online": results["rare-clients"]["settings"]["unequal"],
+        "Real phones": [results[FLEET]["comparison"]],
+        "Rare clients hold other classes": [results[name]["settings"]["unequal"] for name in ("rare-clients", FOCUS)],
     }
     rows = []
-    for title, comparison in comparisons.items():
-        scores = {entry["label"]: _read_percent(entry, "test_accuracy") for entry in comparison["strategies"]}
-        rows.append([title, *(f"{fmean(scores[label].values()):.1f}" for label in HEADLINE_METHODS.values())])
-    return ["Accuracy on CIFAR-10 (%)", *HEADLINE_METHODS], rows
+    for title, cards in comparisons.items():
+        pairs = [_pair(comparison) for comparison in cards]
+        cells = []
+        for label in HEADLINE_METHODS.values():
+            paired = next(paired for paired in pairs if label in paired.values)
+            cells.append(f"{paired.intervals[label].mean:.1f}{_mark(paired, label)} ({_format_margin(paired, label)})")
+        rows.append([title, *cells])
+    return ["CIFAR-10: % correct (tuning margin)", *HEADLINE_METHODS], rows
 
 
 def tabulate_fleet(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
     """Return a header, and a row for each method on the real phones."""
-    header = ["real phones", "average model", "difference to FedAvg", "latest model", "rarest tenth"]
-    return header, [[entry["label"], *_format_averaged(entry)] for entry in results[FLEET]["comparison"]["strategies"]]
+    comparison = results[FLEET]["comparison"]
+    paired = _pair(comparison)
+    rows = []
+    for entry in comparison["strategies"]:
+        label = entry["label"]
+        average, difference, latest, rarest = _format_averaged(entry)
+        margin = _format_margin(paired, label)
+        if paired.margins.get(label, 0) > UNDERTUNED:
+            margin += ", undertuned"
+        rows.append([label, average + _mark(paired, label), difference, margin, latest, rarest])
+    header = ["real phones", "average model", "difference to FedAvg", "tuning margin", "latest model", "rarest tenth"]
+    return header, rows
 
 
 def tabulate_recent(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
@@ -130,43 +183,38 @@ def tabulate_recent(results: Mapping[str, Result]) -> tuple[list[str], list[list
     comparisons = {"real phones": results[FLEET]["comparison"]}
     for name, task in TASKS.items():
         comparisons |= {f"{task}, {setting}": found for setting, found in results[name]["settings"].items()}
-    rows = [
-        [title, _format_gain(comparison, without=()), _format_gain(comparison, without=PILOT_SEEDS)]
-        for title, comparison in comparisons.items()
-        if any(entry["label"] == RECENT for entry in comparison["strategies"])
-    ]
-    return ["gain over FedAvg", "all ten seeds", "the seven that the pilot did not see"], rows
+    rows = []
+    for title, comparison in comparisons.items():
+        pairs = [_pair(comparison), _pair(comparison, without=PILOT_SEEDS)]
+        gains = [_format_interval(paired.differences[RECENT]) + _mark(paired, RECENT) for paired in pairs]
+        rows.append([title, *gains, _format_margin(pairs[0], "FedAvg")])
+    return ["gain over FedAvg", "all ten seeds", "without the pilot's seeds", "FedAvg's margin"], rows
 
 
 def tabulate_remedies(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
-    """Return a header, and a row for each variant and rival of FedStale-recent in the two cards of its parts."""
+    """Return a header, and a row for each variant of FedStale-recent in the two cards of its parts."""
     phones, absences = (results[name] for name in REMEDIES)
     comparisons = {"real phones": phones["comparison"], **absences["settings"]}
-    tuned = {"real phones": results[FLEET]["comparison"], **results["rare-clients"]["settings"]}
     rows = []
     for title, comparison in comparisons.items():
-        scores = _read_scores(comparison)
-        fedavg = _read_scores(tuned[title])["FedAvg"]
-        paired = Paired(scores, RECENT, level=comparison["difference_level"])
-        # The level of the tuned card gives the first row the interval that it has in the table of gains.
-        gains = Paired(scores | {"tuned": fedavg}, "tuned", level=tuned[title]["difference_level"]).differences
+        paired = _pair(comparison)
         for label, accuracy in paired.intervals.items():
             difference = "baseline" if label == RECENT else _format_interval(paired.differences[label])
-            rows.append([f"{title}, {label}", f"{accuracy.mean:.1f}", difference, _format_interval(gains[label])])
-    return ["CIFAR-10", "accuracy", f"difference to {RECENT}", "gain over the tuned FedAvg"], rows
+            rows.append([f"{title}, {label}", f"{accuracy.mean:.1f}", difference])
+    return ["CIFAR-10", "accuracy", f"difference to {RECENT}"], rows
 
 
-def _read_scores(comparison: Result, without: tuple[int, ...] = ()) -> dict[str, dict[int, float]]:
-    scores = {}
-    for entry in comparison["strategies"]:
-        values = zip(comparison["seeds"], _read_percent(entry, "test_accuracy").values(), strict=True)
-        scores[entry["label"]] = {seed: value for seed, value in values if seed not in without}
-    return scores
-
-
-def _format_gain(comparison: Result, without: tuple[int, ...]) -> str:
-    paired = Paired(_read_scores(comparison, without), "FedAvg", level=comparison["difference_level"])
-    return _format_interval(paired.differences[RECENT])
+def tabulate_focus(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and a row for FOCUS and each of its rivals in each pattern."""
+    rows = []
+    for column in read_columns(results, {FOCUS: ""}):
+        paired = column.metrics["test_accuracy"]
+        for label in column.labels:
+            difference = "baseline" if label == "FedAvg" else _format_interval(paired.differences[label])
+            rows.append(
+                [f"{column.title}, {label}", column.format_cell(label), difference, _format_margin(paired, label)]
+            )
+    return ["CIFAR-10", "all data / rarest tenth", "difference to FedAvg", "tuning margin"], rows
 
 
 def _format_interval(difference: PairedDifference) -> str:
@@ -197,7 +245,8 @@ def draw_differences(columns: list[Column], path: Path) -> None:
     plots = []
     for column in columns:
         labels = [*reversed(column.metrics["test_accuracy"].differences)]
-        marks: list[Mark] = [Level("x", 0)]
+        margin = column.metrics["test_accuracy"].margins["FedAvg"]
+        marks: list[Mark] = [Level("x", 0), Boxes(0, margin, -0.5, len(labels), "FedAvg's tuning margin", None)]
         for style, (metric, paired) in enumerate(column.metrics.items()):
             for label, difference in paired.differences.items():
                 y = labels.index(label) + 0.17 - 0.34 * style

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+import re
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,17 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
     scenario = load("my-study.yaml")
     assert (scenario.name, scenario.data.dataset, scenario.strategy.name) == ("my study", "digits", "fedavg")
     assert main(["validate", "my-study.yaml"]) == 0
+
+
+def test_the_template_shows_the_start_that_the_manual_recommends():
+    guide = (Path(__file__).parents[2] / "docs/explanation/choosing-a-strategy.md").read_text()
+    line = next(line for line in guide.splitlines() if line.startswith("strategy:"))
+    main(["new", "x"])
+    text = re.sub(r"^strategy:\n(  .*\n)+", "", Path("x.yaml").read_text(), flags=re.MULTILINE)
+    text = re.sub(rf"^# ({re.escape(line)}|compare:|tune:)", r"\1", text, flags=re.MULTILINE)
+    Path("x.yaml").write_text(text)
+    scenario = load("x.yaml")
+    assert (scenario.strategy.name, len(scenario.compare), scenario.tune.budget) == ("fedstale_recent", 2, 36)
 
 
 @pytest.mark.parametrize(
