@@ -34,7 +34,7 @@ HEADLINE_METHODS = {
     "FedStale": "FedStale",
     "FedVARP": "FedVARP",
     "FOCUS": "FOCUS",
-    "Gossip": "Gossip with balance",
+    "Gossip (`rare`)": "Gossip with balance",
 }
 """The README's columns, with their labels in the cards."""
 UNDERTUNED = 1.5

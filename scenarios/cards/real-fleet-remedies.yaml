@@ -52,13 +52,13 @@ card:
     - "Recent updates only: `beta: 1, cutoff: 1` is FedVARP among the clients of the last ten rounds"
     - >-
       The intervals: they hold together over these rows, which were kept from seven after the runs. Over all seven, the
-      first claim is undecided too
+      interval of Weights only includes zero, so this card claims only that it is within one point
   seeds: 10
   intervals: simultaneous
   last: 5
   columns: [test_accuracy, latest_test_accuracy, client_accuracy_p1, bytes_sent]
   claims:
-    - {says: Recent updates add to the weights, of: FedStale-recent, above: Weights only}
+    - {says: The weights alone are within one point, of: Weights only, within: FedStale-recent, by: 0.01}
     - {says: The weights add to recent updates, of: FedStale-recent, above: Recent updates only}
   hours: {full: 0.4, quick: 0.01}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1}

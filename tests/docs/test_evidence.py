@@ -16,7 +16,7 @@ from fedsim.study.tuning.searches.space import Axis, Space
 
 ROOT = Path(__file__).parents[2]
 RECENT = "FedStale-recent"
-LABELS = {"`fedstale_recent`": RECENT, "Gossip": "Gossip with balance"}
+LABELS = {"`fedstale_recent`": RECENT, "Gossip (`rare`)": "Gossip with balance"}
 AXES = {
     "client.lr": Axis((1,)),
     "strategy.server_lr": Axis((1,)),

@@ -85,7 +85,7 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # metrics: {store: runs/fedsim.db}            # the database of all runs
 # checkpoint: {every: 20}                     # `fedsim resume` continues from the last checkpoint
 # on_client_error: drop                       # treat a failing client as crashed; default: fail
-# compare: [fedavg, fedstale_recent]          # the entries of `fedsim compare`
+# compare: [fedavg, fedstale_recent]          # the entries of `fedsim compare`, in place of `strategy`
 # seeds: 10                                   # its number of seeds
 # tune: {budget: 36}                          # and the runs in which each entry searches its learning rates
 # sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # a grid of nine runs for `fedsim sweep`
