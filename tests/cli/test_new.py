@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import re
-import re
 from pathlib import Path
 
 import pytest
@@ -99,7 +98,7 @@ def test_commented_options_in_the_template_are_valid() -> None:
     for indent, line in optional:
         if line.startswith(("kind", "nodes", "hosts", "address", "engine", "yaml")):
             continue
-        without = re.sub(rf"^{indent}{line.split(':')[0]}:.*\n", "", text, flags=re.MULTILINE)
+        without = re.sub(rf"^{indent}{line.split(':')[0]}:.*\n({indent}  .*\n)*", "", text, flags=re.MULTILINE)
         Path("s.yaml").write_text(without.replace(f"{indent}# {line}", f"{indent}{line}"))
         load("s.yaml")
 

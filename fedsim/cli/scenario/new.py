@@ -62,7 +62,7 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended for clients that are often unavailable: replace this section, the baseline, with the next line.
+# Recommended for clients that are often unavailable: use the next line in place of the section below it.
 # strategy: {name: fedstale_recent, server_lr: 2}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
