@@ -357,25 +357,15 @@ def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
 
 
 @pytest.mark.usefixtures("stand_ins")
-def test_the_remedies_have_the_task_and_the_rates_that_tuning_chose():
-    tuned = read_records(list_builtin_cards()["rare-clients"].parent / "results/rare-clients.jsonl").values()
-    runs = plan_card(load_paper_reproduction_card("rare-clients-remedies")).list_runs()
+@pytest.mark.parametrize(("name", "setting"), [("rare-clients", "long absences"), ("real-fleet", "")])
+def test_the_remedies_have_the_task_and_the_rates_that_tuning_chose(name, setting):
+    tuned = read_records(list_builtin_cards()[name].parent / f"results/{name}.jsonl").values()
+    runs = plan_card(load_paper_reproduction_card(f"{name}-remedies")).list_runs()
     chosen = {
-        one.protocol
-        for one in tuned
-        if (one.setting, one.entry, one.trial) == ("long absences", "FedStale-recent", None)
+        one.protocol for one in tuned if (one.setting, one.entry, one.trial) == (setting, "FedStale-recent", None)
     }
     assert {hash_with_real_files(run) for run in runs if run.entry == "FedStale-recent"} == chosen
     assert len({(run.scenario.client.lr, run.scenario.strategy.server_lr) for run in runs}) == 1
-
-
-@pytest.mark.usefixtures("stand_ins")
-def test_the_remedies_on_the_phones_have_the_task_of_the_fleet_and_equal_rates():
-    fleet, remedies = map(load_paper_reproduction_card, ("real-fleet", "real-fleet-remedies"))
-    for key in ("rounds", "data", "model", "client", "participation", "server", "evaluate"):
-        assert getattr(fleet, key) == getattr(remedies, key)
-    runs = plan_card(remedies).list_runs()
-    assert {(run.scenario.client.lr, run.scenario.strategy.server_lr) for run in runs} == {(0.05, 1)}
 
 
 @pytest.mark.usefixtures("stand_ins")
