@@ -41,6 +41,8 @@ class RunResult:
     """Why an earlier result was not reused, for example a changed input file. Empty if there was no such result."""
     curves: Mapping[str, tuple[Sequence[int], Sequence[float]]] | None = field(default=None, repr=False)
     """The (rounds, values) by metric of a recorded run that has neither a folder nor a database."""
+    recorded_scenario: str = field(default="", repr=False, kw_only=True)
+    """The YAML text of such a run's scenario, from which tables derive their caveats."""
 
     @property
     def final(self) -> Mapping[str, float]:

@@ -8,6 +8,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.render.markdown import render_markdown
+from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.analysis.views.clients import build_group_tables
@@ -186,6 +187,26 @@ def test_a_card_marks_a_record_that_has_no_mark(tmp_path):
     records.write_text(records.read_text().replace('"unreliable"', '"ignored"'))
     (table,) = reproduce(str(file), out=tmp_path / "quoted", parallel=1, record=records).summary_tables
     assert ["(unreliable)" in str(row) for row in table.rows] == [False, True]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_a_recorded_run_has_the_caveats_of_a_trained_one(tmp_path):
+    card = {"title": "Records", "source": {"paper": "none"}, "hours": {"full": 1, "quick": 1}, "quick": {"rounds": 2}}
+    card |= {"seeds": 2, "columns": ["test_loss"]}
+    card["claims"] = [{"says": "The loss is finite", "metric": "test_loss", "of": "mifa", "below": 100}]
+    (tmp_path / "log.csv").write_text("client,start_s,end_s\n" + "".join(f"{k},0,1000\n" for k in range(4)))
+    trace = {"kind": "trace", "file": str(tmp_path / "log.csv"), "round_s": 1}
+    changes = {"participation": trace, "server": {"average_rounds": 2}, "compare": ["fedavg", "mifa"], "card": card}
+    file, records = tmp_path / "card.yaml", tmp_path / "records.jsonl"
+    file.write_text(json.dumps(TOY | changes))
+    trained, recorded = (
+        list_caveats(reproduce(str(file), out=tmp_path / out, parallel=1, record=records).results, GENERAL)
+        for out in ("trained", "recorded")
+    )
+    assert not list((tmp_path / "recorded").rglob("summary.json"))
+    assert all(word in " ".join(trained) for word in ("average_rounds", "offset_s"))
+    assert recorded == trained
 
 
 def test_a_marked_metric_can_be_a_target(tmp_path):

@@ -481,5 +481,6 @@ class ComparisonStatistics:
 def _describe_compared_run(entry: ComparedRun) -> RunRow:
     outcome = entry.outcome
     summary: Summary = {"run": f"{entry.label}, seed {entry.seed}", **outcome.summary}
-    row = describe_run(outcome.folder, summary, read_scenario_text(outcome.folder)[0])
+    scenario = outcome.recorded_scenario or read_scenario_text(outcome.folder)[0]
+    row = describe_run(outcome.folder, summary, scenario)
     return replace(row, seed=entry.seed, status="failed" if outcome.exit_code else "completed")

@@ -11,14 +11,11 @@ from fedsim.analysis.cards.records import RECORDS_FILE, RecordKey, RunRecord, ap
 from fedsim.analysis.run_result import NOT_RUN, SUCCESS_STATUSES, RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun, pluralize
-from fedsim.metrics.doubts import PROBE_MARKS, get_probed_rule
-from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.sampling_summary import get_section
-from fedsim.metrics.setting_doubts import doubt_variance
+from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.sinks.console import format_duration
 from fedsim.scenario.card import Card
-from fedsim.scenario.doubts import mark_probed_rules, read_variance_settings
 from fedsim.scenario.error_messages import did_you_mean
+from fedsim.scenario.serialization import dump
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.provenance import DataHashes, describe_run, hash_protocol
 from fedsim.study.execution.run_execution import ExecutableRun, PlannedRun, SequentialScenarioRunner
@@ -164,8 +161,9 @@ class CardJournal:
         nowhere = job.folder.with_name(f"{job.folder.name}-absent")
         if record is not None:
             self.used[record.key] = record
-            result = _mark_estimate(record.as_result(nowhere), run)
+            result = record.as_result(nowhere)
             if run.trial is None:
+                result = replace(result, recorded_scenario=hide_passwords(dump(run.scenario)))
                 self.recalled.append((run, result))
             return result
         if not is_selected:
@@ -198,16 +196,3 @@ class CardJournal:
 
     def _list_missing(self, runs: Sequence[PlannedRun], records: dict[RecordKey, RunRecord]) -> list[PlannedRun]:
         return [run for run in runs if not records or self._identify(run) not in records]
-
-
-def _mark_estimate(result: RunResult, run: PlannedRun) -> RunResult:
-    """Add the doubts that a view would find in a run's settings, which a record lacks."""
-    summary = result.summary.copy()
-    section = get_section(summary)
-    is_cleared = bool(section.get("independent_rounds"))
-    doubt = doubt_variance(read_variance_settings(run.scenario), has_independent_rounds=is_cleared)
-    if doubt and "mean" in section:
-        summary[SAMPLING_VARIANCE] = {"unreliable": doubt, **section}
-    if tags := [*filter(None, map(get_probed_rule, result.curves or ()))]:
-        summary[PROBE_MARKS] = mark_probed_rules(run.scenario, tags, has_independent_rounds=is_cleared)
-    return replace(result, summary=summary)

@@ -19,7 +19,6 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.discovery import list_runs
-from fedsim.scenario.serialization import dump
 from fedsim.store.database import Store
 from fedsim.store.schema import StoreError
 from fedsim.store.tags import delete_run_rows
@@ -61,7 +60,7 @@ def _describe_run(run: PlannedRun, result: RunResult) -> RecordedRow:
         "name": f"{run.scenario.name} (recorded)",
         "inputs": [{"key": ".".join(file.key), "sha256": file.sha256} for file in run.inputs],
     }
-    return RecordedRow.create(result.folder, summary, hide_passwords(dump(run.scenario)), result.curves or {})
+    return RecordedRow.create(result.folder, summary, result.recorded_scenario, result.curves or {})
 
 
 def _replace_in_database(study: Path, rows: Sequence[RecordedRow], earlier: set[str]) -> None:
