@@ -193,19 +193,20 @@ def test_a_card_marks_a_record_that_has_no_mark(tmp_path):
 @pytest.mark.usefixtures("quick_studies")
 def test_a_recorded_run_has_the_caveats_of_a_trained_one(tmp_path):
     card = {"title": "Records", "source": {"paper": "none"}, "hours": {"full": 1, "quick": 1}, "quick": {"rounds": 2}}
-    card |= {"seeds": 2, "columns": ["test_loss"]}
+    card |= {"seeds": 2, "columns": ["test_loss", VARIANCE]}
     card["claims"] = [{"says": "The loss is finite", "metric": "test_loss", "of": "mifa", "below": 100}]
     (tmp_path / "log.csv").write_text("client,start_s,end_s\n" + "".join(f"{k},0,1000\n" for k in range(4)))
     trace = {"kind": "trace", "file": str(tmp_path / "log.csv"), "round_s": 1}
-    changes = {"participation": trace, "server": {"average_rounds": 2}, "compare": ["fedavg", "mifa"], "card": card}
+    methods = [{"name": "fedavg", "server_lr": 2}, "mifa"]
+    changes = {"participation": trace, "server": {"average_rounds": 2}, "compare": methods, "card": card}
     file, records = tmp_path / "card.yaml", tmp_path / "records.jsonl"
     file.write_text(json.dumps(TOY | changes))
     trained, recorded = (
-        list_caveats(reproduce(str(file), out=tmp_path / out, parallel=1, record=records).results, GENERAL)
+        list_caveats(reproduce(str(file), out=tmp_path / out, parallel=1, record=records).results, GENERAL, VARIANCE)
         for out in ("trained", "recorded")
     )
     assert not list((tmp_path / "recorded").rglob("summary.json"))
-    assert all(word in " ".join(trained) for word in ("average_rounds", "offset_s"))
+    assert all(word in " ".join(trained) for word in ("average_rounds", "offset_s", "rates differ"))
     assert recorded == trained
 
 

@@ -214,9 +214,6 @@ class RecordedRun:
     def rates(self) -> tuple[str, ...]:
         """The client's and the server's learning rate as text, or nothing if they are unknown."""
         known = self._parsed[0]
-        if "client.lr" not in known and self.entry and self.entry.preparation and self.entry.preparation.trials:
-            # A card's record has no settings.
-            known = dict(re.findall(r"([\w.]+)=([^,]+)", self.entry.preparation.trials[0]["values"]))
         if "client.lr" not in known:
             return ()
         rates = (known["client.lr"], known.get("strategy.server_lr", "1"))
@@ -249,7 +246,6 @@ class RecordedRun:
 
     def doubt_probe(self, tag: str) -> str | None:
         """Return the doubt about the probe's bias and variance of a rule."""
-        # A card's record has no settings.
         if "probe.every" not in self._parsed[0] and not self.get_summary_section(PROBE_MARKS):
             return None
         if self.doubts.get(SAMPLING_VARIANCE) == UNPLANNED_FAILURES:
