@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy.stats import ttest_rel
 
@@ -110,6 +111,13 @@ def test_the_recommended_start_loses_less_than_a_point_to_fedavg_in_all_seven_se
     assert min(compute_gain(entries, RECENT).low for entries in settings) > -1
     for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
         assert "**Start with `fedstale_recent`" in (ROOT / page).read_text("utf-8")
+
+
+@pytest.mark.parametrize("label", ["FedAvg", "FedVARP"])
+def test_the_explanation_of_the_phones_starts_from_the_recorded_runs(label):
+    runs = pd.read_csv(ROOT / "docs/cards/real-fleet-explanation.csv")
+    actual = runs[(runs.method == label) & (runs.schedule == "actual")].sort_values("seed")
+    assert [*100 * actual.score] == pytest.approx(list_scores(read_card("real-fleet")[""][label]), abs=1e-9)
 
 
 def test_the_card_of_focus_takes_its_rivals_from_the_benchmark():
