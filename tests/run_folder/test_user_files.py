@@ -157,7 +157,8 @@ def test_a_users_file_stays_whole_under_any_name_of_an_output(name, project, tmp
     enter_fresh_folder()
     before = list_files()
     assert call(name) == 0
-    names = {path for path in list_files() - before if path.stem != "named"}
+    # The Flower app's own code saves final_model.pt.
+    names = {path for path in list_files() - before if path.stem not in ("named", "final_model")}
     in_runs = {path for path in names if any(map(is_run_folder, path.parents))}
     needed = {path for path in names - in_runs if path.name.startswith(".") or path.suffix in (".db", ".jsonl", ".npz")}
     results = names - in_runs - needed

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import shutil
 import subprocess
 from contextlib import redirect_stdout
@@ -125,7 +126,10 @@ def test_study_of_an_earlier_release_is_not_called_untuned(tuned, tmp_path):
 @pytest.mark.full
 def test_each_setting_has_its_own_choices(tmp_path):
     views = compare(tmp_path, "--set=tune.budget=3", "--across=client.local_steps=1,2")
-    assert [views[view].count(" open") for view in VIEWS[:3]] == [4, 4, 4]
+    choice = r"client.lr=0.4, strategy.server\\?_lr=1[ ;|]+(\d+\.\d+)"
+    for view in VIEWS[:3]:
+        margins = [float(margin) for margin in re.findall(choice, views[view])]
+        assert sorted(margins) == pytest.approx([1.87, 1.87, 2.38, 2.38], abs=0.01), view
 
 
 def test_picture_takes_choices_zeros_and_diverged_trials():
