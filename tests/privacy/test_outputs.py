@@ -24,8 +24,8 @@ def test_comparisons_show_epsilon_after_their_other_columns(tmp_path, monkeypatc
     spent = sorted(json.loads(path.read_text())["privacy"]["epsilon"] for path in Path("private").rglob("summary.json"))
     for name in ("comparison.csv", "table.csv"):
         before, after = (pd.read_csv(Path(folder, name)) for folder in ("open", "private"))
-        # The sampling variance follows epsilon.
-        earlier = [column for column in before if not column.startswith("sampling_variance")]
+        # The sampling variance and the verdicts follow epsilon.
+        earlier = [name for name in before if not (name.startswith("sampling_variance") or name.endswith("_unbeaten"))]
         assert list(after)[: len(earlier)] == earlier
         assert list(after["dp_epsilon"]) == pytest.approx(spent[::-1])
     files = [Path("private", name).read_text() for name in ("comparison.html", "table.tex", "table.md")]
@@ -80,8 +80,8 @@ def test_every_output_shows_epsilon(tmp_path, monkeypatch, capfd):
     (summary,) = Path("runs").glob("*/summary.json")
     final = json.loads(summary.read_text())["final"]
     assert final["dp_epsilon_by_tenth.10"] == final["dp_epsilon"]
-    for output in outputs:
-        for text in (f"{final['dp_epsilon']:.6g}", f"{final['dp_epsilon_mean']:.6g}", "one client", "1e-05", "p_i"):
+    for output, by_rate in zip(outputs, ("p_i", "by availability decile"), strict=True):
+        for text in (f"{final['dp_epsilon']:.6g}", f"{final['dp_epsilon_mean']:.6g}", "one client", "1e-05", by_rate):
             assert text in output
     assert main(["report", "trace", "--out", "report.html"]) == 0
     for text in ("largest epsilon", "mean epsilon", "one client", "1e-05", "p_i"):

@@ -35,7 +35,7 @@ def test_terminal_and_report(capsys, store):
     report = build_report(store, store.runs())
     html = report.to_html()
     assert [title for title in TITLES if title not in printed or title not in html] == []
-    (plot,) = (panel for panel in report.panels if "tenth" in panel.title)
+    (plot,) = (panel for panel in report.panels if "decile" in panel.title)
     assert plot.x_axis.startswith("tenth")
 
 

@@ -197,7 +197,7 @@ def draw_case(name, generator):
 SETTINGS = {
     "lanes": {"kernel": "torch", "lane": 2},
     "alone": {"lane": 1},
-    "accumulated": {"accumulate": 2, "batch_size": 4},
+    "accumulated": {"accumulate": 2, "batch_size": 5},
     "native": {"kernel": "native"},
     "auto": {},
 }
