@@ -9,7 +9,7 @@ from fedsim.store.database import Store
 from tests.compat.write_files import MORE_ROUNDS, SYNCED, TOKEN
 from tests.service.conftest import AccessRules, listening
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ["0.8", "0.9", "0.10"])]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ["0.8", "0.9", "0.10", "0.11"])]
 
 
 def test_its_branch_verifies_and_resumes(release, unpack):

@@ -127,7 +127,7 @@ def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
 
 
 def test_the_machine_that_wrote_a_release_compares_bits(unpack: Unpack) -> None:
-    unpack("0.10")
+    unpack("0.11")
     summary = json.loads(Path("runs/exact/summary.json").read_text())
     stored, here = summary["machine"], set_reproducible_numerics()
     is_same = all(stored[key] == here[key] for key in ("torch", "processor", "cpu_capability"))

@@ -82,6 +82,12 @@ SITES = {"dataset": "table", "path": "data/table.csv", "label": "y", "client": "
 TEXTS = BASE | {"data": {"dataset": "./texts.py:load", "clients": 4}}
 PLAYED = {"kind": "trace", "file": "played.csv", "round_s": 3600, "columns": {"duration": "minutes_online"}}
 WEIGHTED = {"task": {"loss": {"kind": "./own.py:WeightedLoss"}}}
+PATIENTS = {"dataset": "table", "path": "data/patients.csv", "client": "site", "features": ["a", "b"]}
+HOSPITALS = BASE | {"data": PATIENTS | {"label": "ill"}}
+KINDS = BASE | {"data": PATIENTS | {"label": "kind"}}
+SIGMOID = {"model": {"name": "./scales.py:Sigmoid"}, "task": {"loss": "torch.nn:BCELoss"}}
+LOG_SOFTMAX = {"model": {"name": "./scales.py:LogSoftmax"}, "task": {"loss": "torch.nn:NLLLoss"}}
+POISSON = {"model": {"name": "linear-regression"}, "task": {"loss": "torch.nn:PoissonNLLLoss"}}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -175,6 +181,28 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "recent": BASE | {"strategy": {"name": "fedstale_recent"}},
         "minutes": TOY | {"participation": PLAYED},
         "ready": TOY | {"participation": TRACE | {"pace": "ready"}},
+    },
+    "0.11": {
+        "pytorch-loss": KINDS | {"task": {"loss": {"kind": "torch.nn:CrossEntropyLoss", "label_smoothing": 0.1}}},
+        "probabilities": HOSPITALS | SIGMOID,
+        "log-probabilities": KINDS | LOG_SOFTMAX | {"strategy": {"name": "fedlc"}},
+        "counts": BASE | POISSON | {"data": PATIENTS | {"label": "visits"}},
+        "named-labels": BASE
+        | {
+            "data": PATIENTS | {"label": "outcome"},
+            "task": {"loss": {"kind": "bce", "pos_weight": 2}, "metrics": ["f1_binary", "accuracy"]},
+        },
+        "unknown-labels": BASE
+        | {
+            "data": PATIENTS | {"label": ["ill", "old"], "missing": "impute"},
+            "task": {"loss": "bce", "ignore_index": -1},
+        },
+        "held-out-users": BASE
+        | {
+            "data": PATIENTS | {"label": "ill", "normalise": "channel", "test_per_client": 0.2},
+            "evaluate": {"every": 2, "clients": "all", "held_out": 0.25},
+        },
+        "focus": TOY | {"strategy": {"name": "focus"}, "client": {"local_steps": 1, "lr": 0.125}},
     },
 }
 """Scenarios by the first release that supports them."""
@@ -358,6 +386,19 @@ class WeightedLoss(nn.CrossEntropyLoss):
         super().__init__(weight=torch.arange(1.0, 11.0), reduction="none")
 """
 """A model that no fast kernel takes, with large dropout masks, and a loss with class weights for each example."""
+SCALES = """from torch import nn
+
+
+class Sigmoid(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(2, 1), nn.Sigmoid())
+
+
+class LogSoftmax(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(2, 3), nn.LogSoftmax(1))
+"""
+"""Models whose outputs are not logits."""
 TEXT_DATA = """import numpy as np
 
 
@@ -448,6 +489,21 @@ def write_inputs(release: str) -> None:
         rows = [f"{device},2024-03-04 0{device + hour}:00:00,120\n" for device in range(4) for hour in (0, 4)]
         Path("played.csv").write_text("device,start,minutes_online\n" + "".join(rows))
         write_text_model()
+    if is_since(release, "0.11"):
+        Path("scales.py").write_text(SCALES)
+        write_patients(generator)
+
+
+def write_patients(generator: np.random.Generator) -> None:
+    """Write a table with a label of each kind. The sites differ, and `old` is unknown in every seventh row."""
+    rows = ["site,a,b,ill,old,kind,visits,outcome\n"]
+    for row in range(120):
+        a, b = generator.normal(row % 4 / 3, size=2).round(3)
+        old = int(b > 0.5) if row % 7 else ""
+        outcome = "fraud" if a > 1.2 else "legit"
+        visits = generator.poisson(np.exp(0.5 * a))
+        rows.append(f"s{row % 4},{a},{b},{int(a > 0.8)},{old},{np.digitize(a, [0, 1])},{visits},{outcome}\n")
+    Path("data/patients.csv").write_text("".join(rows))
 
 
 def write_text_model() -> None:
@@ -510,7 +566,7 @@ def write_runs(release: str) -> None:
 
 def write_interrupted_tuning(release: str) -> None:
     """Stop a tuned comparison with Ctrl-C between its trials. `finished/` holds the same study without the stop."""
-    # Since release 0.7, a search ends with a race on further seeds. The stop falls within that race.
+    # In releases 0.7 to 0.10, the stop falls within the race that ends a search. Since 0.11, it falls within a climb.
     budget, trials = (8, 5) if release == "0.6" else (16, 27)
     words = ["compare", scenario_file("tuned", TUNED | {"tune": {"budget": budget}}), "--seeds", "2", "--parallel", "1"]
     with subprocess.Popen([sys.executable, "-m", "fedsim", *words]) as process:
@@ -542,6 +598,9 @@ def write_studies(release: str) -> None:
         )
         raced = TUNED | {"card": CARD["card"] | {"tune": {"budget": 8, "grid": {}, "trials": {}}}}
         command("reproduce", scenario_file("raced-card", raced), "--record", "raced-card.jsonl", *serial)
+    if is_since(release, "0.11"):
+        climbed = TUNED | {"card": CARD["card"], "tune": {"budget": 8}}
+        command("reproduce", scenario_file("climbed-card", climbed), "--record", "climbed-card.jsonl", *serial)
     for path in [*Path().rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
             path.unlink()
