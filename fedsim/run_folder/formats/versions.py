@@ -16,4 +16,4 @@ def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, A
 
 
 # Formats from 3 on need no conversion. Each marks the runs that read and round as one release does.
-RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, *[dict] * 8))
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, *[dict] * 9))
