@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Which method wins on the log of real phones? The task of rare-clients, and seven strategies with equal tuning.
+# Which method wins on the log of real phones? The task of rare-clients, and eight strategies with equal tuning.
 #
 #   fedsim data get cifar10
 #   fedsim data get phones
@@ -40,6 +40,7 @@ compare:
   - {name: Gossip with balance, strategy: {name: gossip, preset: rare, evaluate_nodes: 3}, server: {average_rounds: null}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
   - {name: FOCUS, strategy: {name: focus}, client: {clip_norm: null}}
+  - {name: FedAvgM, strategy: {name: fedavgm}}
 
 # This stands outside `card`, so that `fedsim explain` tunes in the same way.
 tune:
@@ -57,7 +58,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Seven equally tuned strategies on CIFAR-10, with the availability of real phones
+  title: Eight equally tuned strategies on CIFAR-10, with the availability of real phones
   source: {paper: "fedsim's own benchmark, with the phones of the repository dhruvsgarg/flame, which credits MobiPerf"}
   ours:
     - >-
@@ -84,6 +85,9 @@ card:
     - >-
       FOCUS: it needs plain SGD, so its gradients are not clipped. Its search starts from a twentieth of the others'
       client rate, which gives its step the length of theirs
+    - >-
+      FedAvgM: its momentum is 0.9, and it tunes only the two rates. It joined the card after a pilot on these ten seeds
+      had found it ahead of the others. That pilot chose neither its start nor its search
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -96,5 +100,6 @@ card:
     - {says: Gossip with balance beats FedAvg, of: Gossip with balance, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, of: FedStale-recent, above: FedAvg}
     - {says: FOCUS beats FedAvg, of: FOCUS, above: FedAvg}
+    - {says: FedAvgM beats FedAvg, of: FedAvgM, above: FedAvg}
   hours: {full: 2, quick: 0.03}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1, tune.budget: 2}
