@@ -69,7 +69,21 @@ def test_a_table_and_its_figure_show_the_same_spread(grid):
         assert spread in (folder / "table.md").read_text()
         assert spread in (folder / f"{figure}.caption.txt").read_text()
     assert setting.plot().axes[0].get_ylabel() == "test accuracy"
-    assert "rounds to" not in (setting.folder / "table.tex").read_text()
+
+
+@pytest.mark.slow
+def test_the_tables_have_the_rounds_to_a_target_that_fedsim_chose_and_say_so(grid):
+    (setting,) = grid.comparisons.values()
+    assert setting.target.chosen
+    markdown = (setting.folder / "table.md").read_text()
+    header, _, *rows = ([cell.strip() for cell in line.split("|")] for line in markdown.splitlines()[:5])
+    column = header.index(f"rounds to test accuracy {setting.target.value} ↓")
+    stored = pd.read_csv(setting.folder / "table.csv", dtype=str)["rounds_to_target"]
+    assert [row[column] for row in rows] == stored.tolist()
+    latex = (setting.folder / "table.tex").read_text()
+    assert "rounds to" in latex
+    assert "fedsim chose" in latex
+    assert "fedsim chose" in markdown
 
 
 @pytest.mark.slow

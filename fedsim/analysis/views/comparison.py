@@ -61,6 +61,7 @@ _PAIRING = (
     "p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
     "the adjusted p is below 0.05, and that the difference exceeds the loser's tuning margin, if it has one."
 )
+_CHOSEN_TARGET = "No target was set, so fedsim chose one: 95% of the best method's improvement."
 MAX_PANELS = 6
 _SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
@@ -215,9 +216,12 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
         heading = f"{measure.title} ({unit})" if unit else measure.title
         heading += note_training_examples(measure.metric, results.runs.runs)
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
-    if (target := comparison.requested_target) is not None:
+    target_notes = []
+    if (target := comparison.target) is not None:
         heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
+        if target.chosen:
+            target_notes.append(_CHOSEN_TARGET)
     # For a reader, the sampling variance stays beside the bias.
     _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
     title = f"{comparison.name}: mean ± half the {CONFIDENCE_LEVEL:.0%} confidence interval"
@@ -230,6 +234,7 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     notes = (
         UNBEATEN,
         *_state_main_verdict(comparison),
+        *target_notes,
         *(f"Sampling variance: {results.describe_mean(name)}." for name in metrics if results.describe_averaging(name)),
         *list_caveats({"": results}, *metrics, GENERAL),
     )
