@@ -60,27 +60,38 @@ class Stack:
         torch.sum(error, 2, keepdim=True, out=out[1])
 
     def score(self, vector: Tensor, examples: Any) -> Any:
-        """Return each model's accuracy, or NaN if it has diverged."""
-        logits = self.forward(self.split(vector), torch.tensor(examples.x).flatten(1))[-1].numpy()
-        return np.where(np.isfinite(logits).all(axis=(1, 2)), (logits.argmax(1) == examples.y).mean(1), np.nan)
+        """Return a row of accuracies and a row of cross-entropies. A model that has diverged gets NaN."""
+        logits = self.forward(self.split(vector), torch.tensor(examples.x).flatten(1))[-1]
+        accuracy = (logits.numpy().argmax(1) == examples.y).mean(1)
+        losses = torch.nn.functional.cross_entropy(
+            logits, torch.tensor(examples.y).expand(self.count, -1), reduction="none"
+        )
+        return np.where(logits.isfinite().flatten(1).all(1), [accuracy, losses.mean(1).numpy()], np.nan)
+
+
+def train_lattice(scenario: Scenario, rates: Sequence[tuple[float, float]]) -> Any:
+    """Return the accuracies of `train_trials`, without server momentum."""
+    return train_trials(scenario, [(*pair, 0.0) for pair in rates])[0]
 
 
 @torch.inference_mode()
 @np.errstate(all="ignore")
-def train_lattice(scenario: Scenario, rates: Sequence[tuple[float, float]]) -> Any:
-    """Train a trial at each client and server rate.
+def train_trials(scenario: Scenario, points: Sequence[tuple[float, float, float]]) -> Any:
+    """Train a trial at each client rate, server rate and server momentum.
 
-    Return a row of accuracies for each: on the validation set before training, in the last round and averaged over the
-    evaluations of the second half, and then on the test set.
+    Return their accuracies and their losses. Each trial has a row of four: on the validation set before training, in
+    the last round and averaged over the evaluations of the second half, and then on the test set.
     """
     whole = scenario.load_data()
     data = replace_test_set_with_validation_set(whole, DEFAULT_VALIDATION, scenario.seed)
     experiment = build_experiment(scenario, data)
     rule, work, name = experiment.rule, scenario.client, scenario.strategy.name
-    stack = Stack([int(np.prod(data.input_shape)), *getattr(scenario.model, "hidden", ()), 10], len(rates))
-    client_lr, server_lr = map(stack.spread, zip(*rates, strict=True))
+    widths = [int(np.prod(data.input_shape)), *getattr(scenario.model, "hidden", ()), data.num_classes]
+    stack = Stack(widths, len(points))
+    client_lr, server_lr, momentum = map(stack.spread, zip(*points, strict=True))
+    has_momentum = bool(momentum.any())
     model = initial = stack.repeat(torch.tensor(experiment.trainer.create_initial_model()))
-    zero, local, gradient, control = (torch.zeros_like(model) for _ in range(4))
+    zero, local, gradient, control, heavy_ball = (torch.zeros_like(model) for _ in range(5))
     tensors, gradients = stack.split(local), stack.split(gradient)
     state = rule.start(model.numpy(), experiment.population)
     optimizer: Any = rule.server_optimizer
@@ -95,6 +106,12 @@ def train_lattice(scenario: Scenario, rates: Sequence[tuple[float, float]]) -> A
         unit = decay if rule.stores_updates and scenario.rescales_stored_updates else 1.0
         requests: Any = rule.ask(state, cohort)
         sums = {key: zero.clone() for key in requests}
+        over_memories = {
+            key: requests.pop(key) for key, request in [*requests.items()] if request.over == "all memories"
+        }
+        for key, request in over_memories.items():
+            for client in np.setdiff1d(np.flatnonzero(request.stale), ids).tolist():
+                sums[key].add_(stored[client], alpha=request.stale[client])
         sent_control = control
         if len(ids):
             batches = draw_batches(work, scenario.seed, round, ids, data.num_examples[ids])
@@ -129,9 +146,14 @@ def train_lattice(scenario: Scenario, rates: Sequence[tuple[float, float]]) -> A
         if update is not None:
             if optimizer:
                 moments, update = optimizer.apply(moments, update)
-            model = model.addcmul(server_lr, torch.from_numpy(update).float(), value=unit)
+            direction = torch.from_numpy(update).float()
+            if has_momentum:
+                # The server's momentum sums updates at their own rates, so `unit` applies first.
+                model = model.addcmul(server_lr, heavy_ball.mul_(momentum).add_(direction, alpha=unit))
+            else:
+                model = model.addcmul(server_lr, direction, value=unit)
         if name == "fedawe":
             stored |= dict.fromkeys(ids.tolist(), model)
         if round % scenario.evaluate.every == 0 and 2 * round > scenario.rounds:
             late.append(stack.score(model, data.test))
-    return np.stack([untrained, late[-1], np.mean(late, axis=0), stack.score(model, whole.test)], axis=1)
+    return np.stack([untrained, late[-1], np.mean(late, axis=0), stack.score(model, whole.test)], axis=-1)
