@@ -79,7 +79,7 @@ def test_the_tables_have_the_rounds_to_a_target_that_fedsim_chose_and_say_so(gri
     header, _, *rows = ([cell.strip() for cell in line.split("|")] for line in markdown.splitlines()[:5])
     column = header.index(f"rounds to test accuracy {setting.target.value} ↓")
     stored = pd.read_csv(setting.folder / "table.csv", dtype=str)["rounds_to_target"]
-    assert [row[column] for row in rows] == stored.tolist()
+    assert [row[column].lstrip("\\") for row in rows] == stored.tolist()
     latex = (setting.folder / "table.tex").read_text()
     assert "rounds to" in latex
     assert "fedsim chose" in latex
