@@ -6,7 +6,7 @@ from array import array
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 
@@ -39,6 +39,7 @@ _HEADER_LIMIT_HINT = f"; the table must begin within the first {SAMPLE_ROWS} row
 SPACES_HINT = '; if spaces separate the cells, set `delimiter: " "`'
 _END_OF_CELL = "\x00"
 _CHUNK_CELLS = 1 << 16
+_MIN_WIDE_COLUMNS = 32
 
 
 @dataclass(eq=False)
@@ -92,12 +93,11 @@ def find_matching_columns(names: Sequence[str], name: str) -> list[int]:
     >>> find_matching_columns(["a", "A", "Start S"], "A"), find_matching_columns(["a", "A", "Start S"], "start_s")
     ([1], [2])
     """
+    if names.count(name) == 1:
+        return [names.index(name)]
+    key = normalize_column_name(name)
     exact = [index for index, column in enumerate(names) if column == name]
-    return exact or [
-        index
-        for index, column in enumerate(names)
-        if column and normalize_column_name(column) == normalize_column_name(name)
-    ]
+    return exact or [index for index, column in enumerate(names) if column and normalize_column_name(column) == key]
 
 
 def read_cells(
@@ -107,6 +107,8 @@ def read_cells(
     *,
     row_names: bool = False,
     units: bool = False,
+    candidates: list[TableFormatCandidate] | None = None,
+    needs_all: bool = True,
 ) -> TableCells:
     """Read a table. Skip titles above the header, comments, empty rows, repeated headers and final rows of totals.
 
@@ -117,6 +119,8 @@ def read_cells(
     dialect : the parts of the format that should not be detected.
     row_names : whether rows may start with a name that has no cell in the header, as R's `write.table` writes them.
     units : whether to skip rows of units under the header.
+    candidates : the file, if the caller has already opened it. The list is emptied, to free its text.
+    needs_all : if false, a wide table's columns besides `expected` are parsed only on demand, from the file again.
 
     Raises
     ------
@@ -126,7 +130,9 @@ def read_cells(
     if not keeps_text_rows:
         dialect = replace(dialect, text_columns=())
     has_texts = bool(dialect.text_columns)
-    header, candidate, sample = _choose_format(path, expected, dialect)
+    candidates = candidates or list_table_format_candidates(path, dialect)
+    header, candidate, sample = _choose_format(path, expected, dialect, candidates)
+    candidates.clear()
     above = sample[: header.start if dialect.columns else header.start - 1]
     if candidate.worksheet and not dialect.columns:
         header = _extend_merged_header(header, candidate.worksheet)
@@ -143,7 +149,8 @@ def read_cells(
         body = _locate_body(path, header, candidate, sample, dialect)
         # The candidate holds a second copy of the text.
         del candidate
-        _read_delimited_rows(cells, body, rows)
+        if needs_all or not _read_expected_columns(cells, body, rows, expected, dialect):
+            _read_delimited_rows(cells, body, rows)
     else:
         records: Iterable[Record] = islice(candidate.records(), header.start, None)
         if candidate.worksheet:
@@ -168,12 +175,12 @@ def read_cells(
 
 
 def _choose_format(
-    path: Path, expected: Sequence[str], dialect: TableFormatOptions
+    path: Path, expected: Sequence[str], dialect: TableFormatOptions, candidates: Sequence[TableFormatCandidate]
 ) -> tuple[TableHeader, TableFormatCandidate, list[Record]]:
     """Return the likeliest header, the delimiter or sheet that gives it, and the first rows."""
     parses: list[tuple[TableHeader, TableFormatCandidate, list[Record]]] = []
     hint = ""
-    for candidate in list_table_format_candidates(path, dialect):
+    for candidate in candidates:
         sample: list[Record] = []
         with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
             sample.extend(islice(candidate.records(), SAMPLE_ROWS))
@@ -188,6 +195,9 @@ def _choose_format(
             next(candidate.records(), None)  # If an error cut the sample short, this raises it.
         else:
             parses.append((header, candidate, sample))
+            # No other delimiter can have a higher score.
+            if header.score == (True, True, 1.0) and candidate.sheet is None:
+                break
     if not parses:
         raise ReadError(path, f"is empty; it needs the columns {', '.join(expected)}{hint}", 1)
     sheets = [candidate.sheet for header, candidate, _ in parses if header.is_match and candidate.sheet]
@@ -236,9 +246,40 @@ def _locate_body(
     return body
 
 
+def _suits_pyarrow(body: DelimitedBody) -> bool:
+    return len(body.text) >= MIN_FAST_CHARACTERS and body.width > 1 and not body.is_padded
+
+
+def _read_expected_columns(
+    cells: TableCells, body: DelimitedBody, rows: RowFilter, expected: Sequence[str], dialect: TableFormatOptions
+) -> bool:
+    """Read a wide, clean table without parsing its other columns yet. Return whether it is one."""
+    if body.width < _MIN_WIDE_COLUMNS or not _suits_pyarrow(body):
+        return False
+    from fedsim.tabular.arrow_reader import read_some_columns
+
+    path = body.path
+    names = cells.names
+    without_text = replace(body, text="")
+
+    @cache
+    def read_all() -> Sequence[TextColumn]:
+        lines = LINE.findall(list_table_format_candidates(path, dialect)[0].text)
+        whole = TableCells(path, names, 0, without_text.delimiter)
+        _read_delimited_rows(whole, replace(without_text, text="".join(lines[without_text.first_line - 1 :])), rows)
+        return whole.columns
+
+    wanted = [index for name in expected for index in find_matching_columns(cells.names, name)]
+    columns = read_some_columns(body.text, body.delimiter, rows, wanted, lambda index: read_all()[index].tolist())
+    if columns is not None:
+        cells.columns = columns
+        cells.lines = np.arange(len(columns[0].to_arrow()), dtype=np.int64) + body.first_line
+    return columns is not None
+
+
 def _read_delimited_rows(cells: TableCells, body: DelimitedBody, rows: RowFilter) -> None:
     columns = None
-    if len(body.text) >= MIN_FAST_CHARACTERS and body.width > 1 and not body.is_padded:
+    if _suits_pyarrow(body):
         from fedsim.tabular.arrow_reader import read_clean_columns
 
         columns = read_clean_columns(body.text, body.delimiter, rows, quoting=body.quoting is not False)

@@ -11,6 +11,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from fedsim.tabular.row_readers import Record, is_blank_row
 
@@ -59,6 +60,7 @@ def strip_and_normalize_unicode(text: str) -> str:
     return unicodedata.normalize("NFC", text.strip())
 
 
+@lru_cache(maxsize=1 << 12)
 def normalize_column_name(name: str) -> str:
     """Normalize a column name for comparison: remove case, spaces, hyphens, underscores and NumPy's leading `# `.
 

@@ -174,6 +174,10 @@ def _parse_plain_numbers(cells: ArrowColumn) -> list[NumericColumn]:
     clear = (
         rf"[{character}]([0-9]{{0,2}}|[0-9]{{4,}}) *$|[{character}].*[eE]|([0-9]{{4}}|^[-+ ]*(0[0-9]*)?)[{character}]"
     )
+    # The first number usually decides, which spares a wide table thousands of searches.
+    is_missing = np.isnan(values)
+    if is_missing.all() or re.search(clear, cells.take([int(is_missing.argmin())])[0]):
+        return [reading]
     if not cells.contains(f"[{character}]") or cells.contains(clear):
         return [reading]
     grouped = cells.remove(character).to_floats()

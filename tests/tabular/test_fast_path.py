@@ -45,6 +45,7 @@ ODD_CELLS = [
     "nan(1)",
     "1 234",
 ]
+ODD_CELLS += ["+nan", "-nan", "NaN", "NAN", "1e+3"]
 ODD_CELLS += ["0.125", "01.250", "1234.567", "1.234e2", "1,5", "-0", '5"', "two\nlines", "word", "1e-5", "\u00a0"]
 ODD_LINES = ["", "{gaps}", "# a comment", "# a{gaps}", "{header}", "1", '"open', "Total{gaps}", "Average{gaps}1"]
 
@@ -112,3 +113,22 @@ def test_both_paths_read_a_file_of_several_blocks_alike(last, tmp_path, monkeypa
     monkeypatch.setattr(cells, "MIN_FAST_CHARACTERS", 1 << 60)
     assert is_fast
     np.testing.assert_equal(fast, read_everything(path, {})[0])
+
+
+def test_columns_that_are_parsed_on_demand_equal_the_others(tmp_path, monkeypatch):
+    monkeypatch.setattr(cells, "MIN_FAST_CHARACTERS", 0)
+    monkeypatch.setattr(cells, "_MIN_WIDE_COLUMNS", 3)
+    path, lazy_reads = tmp_path / "t.csv", 0
+
+    def read(**options):
+        table = cells.read_cells(path, ["y"], **options)
+        is_lazy = "_UnparsedColumn" in {type(column).__name__ for column in table.columns}
+        return [table.lines.tolist(), table.skipped, [column.tolist() for column in table.columns]], is_lazy
+
+    for seed in range(200):
+        write_random_table(path, Random(seed))
+        if b'"open' not in path.read_bytes():
+            found, is_lazy = read(needs_all=False)
+            assert found == read()[0], f"seed {seed}"
+            lazy_reads += is_lazy
+    assert lazy_reads > 20

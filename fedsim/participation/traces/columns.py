@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -13,7 +13,7 @@ from fedsim.participation.traces.options import LogFormat, list_given_columns
 from fedsim.tabular.cells import SPACES_HINT, TableCells, find_matching_columns, read_cells
 from fedsim.tabular.durations import find_unit
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.formats import TableFormatOptions, list_table_format_candidates
+from fedsim.tabular.formats import TableFormatCandidate, TableFormatOptions, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, is_comment_row
 from fedsim.tabular.parquet import is_parquet, read_parquet_cells
 
@@ -51,12 +51,15 @@ def read_columns(
     if is_parquet(path):
         cells = read_parquet_cells(path, partition)
     else:
-        rows = [row for _, row in _read_first_rows(path, dialect) if len(row) > 1]
-        is_plain = format.may_be_plain and any(map(is_plain_header, rows))
-        header = None if is_plain else _find_header(rows, format, needs_client)
+        candidates = list_table_format_candidates(path, dialect)
+        is_plain = format.may_be_plain and any(is_plain_header(row) for _, row in _read_first_rows(candidates))
+        header = None if is_plain else _find_header(candidates, format, needs_client)
         # R writes row names and spaces. Between commas, a further cell is more likely a decimal comma.
         row_names = format.delimiter in (" ", "\t")
-        cells = read_cells(path, header or [*PLAIN_TABLE.values()], dialect, row_names=row_names, units=not is_plain)
+        expected = header or [*PLAIN_TABLE.values()]
+        cells = read_cells(
+            path, expected, dialect, row_names=row_names, units=not is_plain, candidates=candidates, needs_all=False
+        )
     found = _match(cells.names, format, needs_client)
     for role, parts in found.items():
         for indices, name in zip(parts, given.get(role) or [""] * len(parts), strict=True):
@@ -65,12 +68,13 @@ def read_columns(
     return cells, {role: tuple(indices[0] for indices in parts) for role, parts in found.items()}
 
 
-def _find_header(rows: list[list[str]], format: LogFormat, needs_client: bool) -> list[str] | None:
+def _find_header(candidates: Iterable[TableFormatCandidate], format: LogFormat, needs_client: bool) -> list[str] | None:
     """Return the names that have a role in the first row that has all roles."""
-    for row in rows:
-        candidates = [indices for parts in _match(row, format, needs_client).values() for indices in parts]
-        if all(candidates):
-            return [row[indices[0]] for indices in candidates]
+    for _, row in _read_first_rows(candidates):
+        if len(row) > 1:
+            matches = [indices for parts in _match(row, format, needs_client).values() for indices in parts]
+            if all(matches):
+                return [row[indices[0]] for indices in matches]
     return None
 
 
@@ -126,20 +130,18 @@ def _explain(cells: TableCells, role: str, indices: list[int], name: str | None)
     return f"{header} has no column for the {role}; {remedy}{cells.header_hint}"
 
 
-def _read_first_rows(path: Path, dialect: TableFormatOptions) -> list[tuple[str | None, list[str]]]:
-    """Return the first rows under each possible delimiter, or of each sheet."""
-    rows: list[tuple[str | None, list[str]]] = []
-    for candidate in list_table_format_candidates(path, dialect):
+def _read_first_rows(candidates: Iterable[TableFormatCandidate]) -> Iterator[tuple[str | None, list[str]]]:
+    """Yield the first rows under each possible delimiter, or of each sheet."""
+    for candidate in candidates:
         # With a wrong delimiter, quotes may seem unbalanced.
         with suppress(ReadError):
-            rows.extend((candidate.delimiter, row) for _, row in islice(candidate.records(), SAMPLE_ROWS))
-    return rows
+            yield from ((candidate.delimiter, row) for _, row in islice(candidate.records(), SAMPLE_ROWS))
 
 
 def _read_without_header(path: Path, dialect: TableFormatOptions, positions: Roles) -> TableCells:
     if is_parquet(path):
         raise ReadError(path, "names its columns, so give `columns` those names, and no positions")
-    rows = _read_first_rows(path, dialect)
+    rows = list(_read_first_rows(list_table_format_candidates(path, dialect)))
     # Under a wrong delimiter, every row has one cell.
     rows = [(delimiter, row) for delimiter, row in rows if len(row) > 1] or rows
     last = max(map(max, positions.values()))
