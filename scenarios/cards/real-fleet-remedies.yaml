@@ -43,7 +43,7 @@ engine: {kind: auto, nodes: 1}
 
 card:
   title: The two parts of FedStale-recent on CIFAR-10, with the availability of real phones
-  source: {paper: "fedsim's own benchmark, with the phones of the repository dhruvsgarg/flame, which credits MobiPerf"}
+  source: {paper: "fedsim's own benchmark, with the phones of FLASH (Yang et al., WWW 2021), as converted by dhruvsgarg/flame"}
   ours:
     - >-
       All methods: they have the task, the phones and the seeds of real-fleet, and the rates that it chose for

@@ -59,7 +59,7 @@ engine: {kind: auto, nodes: 1}
 
 card:
   title: Eight equally tuned strategies on CIFAR-10, with the availability of real phones
-  source: {paper: "fedsim's own benchmark, with the phones of the repository dhruvsgarg/flame, which credits MobiPerf"}
+  source: {paper: "fedsim's own benchmark, with the phones of FLASH (Yang et al., WWW 2021), as converted by dhruvsgarg/flame"}
   ours:
     - >-
       All methods: each client follows the log of one of 300 phones, chosen at random. That does not tie availability to the

@@ -96,7 +96,9 @@ PUBLISHED = ["cifar10", "cifar100", "emnist", "fashion-mnist", "heart-disease", 
 
 
 def test_all_mirrors_but_that_of_svhn_use_https() -> None:
-    assert [name for name, source in get_catalog().items() if source.downloads] == sorted([*PUBLISHED, "phones"])
+    assert [name for name, source in get_catalog().items() if source.downloads] == sorted(
+        [*PUBLISHED, "phones", "skype"]
+    )
     mirrors = [mirror for source in get_catalog().values() for one in source.downloads for mirror in one.mirrors]
     assert all(mirror.endswith("/") for mirror in mirrors)
     assert {mirror for mirror in mirrors if not mirror.startswith("https://")} == {

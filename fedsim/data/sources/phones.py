@@ -1,4 +1,8 @@
-"""When 300 phones were online during six days. The repository dhruvsgarg/flame derived this from MobiPerf's data."""
+"""When 300 phones were charging during six days.
+
+The log comes from FLASH: Yang et al., "Characterizing Impacts of Heterogeneity in Federated Learning upon Large-Scale
+Smartphone Data", WWW 2021. The repository dhruvsgarg/flame converted it, and made up each phone's first five minutes.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +17,14 @@ from itertools import pairwise
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources.archives import compute_checksum
 from fedsim.data.sources.downloads import DatasetFileDownload
-from fedsim.data.sources.source import Source
+from fedsim.data.sources.fleet_log import FleetLog
 
+REPOSITORY = "dhruvsgarg/flame"
 COMMIT = "6ef1133bbf8cfc64589ad56d982523538c4cdad3"
 FOLDER = "lib/python/examples/async_cifar10/trainer/config_dir0.1_num300_traceFail_6d_3state"
 TABLE = "phones.csv"
-_MIRRORS = (f"https://raw.githubusercontent.com/dhruvsgarg/flame/{COMMIT}/{FOLDER}/",)
+_MIRRORS = (f"https://raw.githubusercontent.com/{REPOSITORY}/{COMMIT}/{FOLDER}/",)
 
 
 def read_events(file: Path) -> list[tuple[int, str]]:
@@ -41,7 +45,7 @@ class PhoneFile(DatasetFileDownload):
 
 
 @dataclass(frozen=True)
-class Phones(Source):
+class Phones(FleetLog):
     """Converts the publisher's files into one table of sessions."""
 
     def _download_from_publisher(self, folder: Path, into: Path) -> None:
@@ -58,9 +62,6 @@ class Phones(Source):
         finally:
             shutil.rmtree(folder)
 
-    def _download_dataset_package(self, folder: Path, into: Path) -> None:
-        raise ScenarioError("no package has this log; use --source publisher, or --from a clone of dhruvsgarg/flame")
-
     def _unpack_local_archive_or_folder(self, path: Path, into: Path) -> None:
         candidates = [path / FOLDER, path]
         if path.suffix == ".json":
@@ -69,34 +70,28 @@ class Phones(Source):
             if (folder / self.downloads[0].name).is_file():
                 self._convert([folder / download.name for download in self.downloads], into)
                 return
-        table = path / TABLE if path.is_dir() else path
-        if not table.is_file():
-            raise ScenarioError(f"{path}: --from takes a clone of dhruvsgarg/flame, its folder {FOLDER}, or {TABLE}")
-        shutil.copyfile(table, into / TABLE)
-        self._verify(into)
+        self._copy_table(path, into, f"its folder {FOLDER}")
 
     def _convert(self, files: Sequence[Path], into: Path) -> None:
-        rows = ["client,start_s,end_s\n"]
-        for phone, file in enumerate(files):
-            # A phone's log ends with its last event.
-            for (start, state), (end, _) in pairwise(read_events(file)):
-                if state == "AVL_TRAIN" and start < end:
-                    rows.append(f"{phone},{start},{end}\n")
-        (into / TABLE).write_bytes("".join(rows).encode())
-        self._verify(into)
-
-    def _verify(self, folder: Path) -> None:
-        if compute_checksum(folder / TABLE) != self.files[TABLE][1]:
-            raise ScenarioError(f"the table has the wrong checksum; use the unchanged files of commit {COMMIT[:8]}")
+        # A phone's log ends with its last event.
+        sessions = (
+            (phone, start, end)
+            for phone, file in enumerate(files)
+            for (start, state), (end, _) in pairwise(read_events(file))
+            if state == "AVL_TRAIN" and start < end
+        )
+        self._write_table(sessions, into)
 
 
 SOURCE = Phones(
     name="phones",
     description="when 300 phones were online in six days, for `participation.dataset`",
-    license="Apache 2.0 (dhruvsgarg/flame, which credits MobiPerf)",
+    license="BSD 2-Clause (FLASH; cite Yang et al., WWW 2021), Apache 2.0 (dhruvsgarg/flame)",
     package_name="",
     megabytes=2.6,
     command=(),
     files={TABLE: (TABLE, "218ed1d752abce7c03f2c50f9562367bc2611207174a3670b8e1fc70efac2b7d")},
     downloads=tuple(PhoneFile(f"trainer_{number}.json", _MIRRORS, "") for number in range(1, 301)),
+    repository=REPOSITORY,
+    commit=COMMIT,
 )
