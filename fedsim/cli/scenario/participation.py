@@ -11,6 +11,7 @@ import typer
 
 from fedsim.cli.options import RoundsOption, SetOption, print_table
 from fedsim.cli.scenario.attack_odds import build_scenario_process, show_attack_odds
+from fedsim.cli.scenario.clients import load_clients
 
 if TYPE_CHECKING:
     from fedsim.analysis.views.chart import Picture
@@ -50,8 +51,7 @@ def participation(
     --------
     fedsim participation mine.yaml --rounds 50
     """
-    from fedsim.core import EnvironmentInfo, ScenarioError
-    from fedsim.data.client_naming import get_client_names
+    from fedsim.core import ScenarioError
     from fedsim.participation.named_groups import find_members
     from fedsim.participation.schedules.statistics import summarize_participation_process
     from fedsim.participation.traces.nesting import list_dropout_traces
@@ -82,10 +82,7 @@ def participation(
     if loaded.buffered_server is not None:
         _show_async_arrival_schedule(loaded, rounds or loaded.rounds, folder)
         return
-    data = loaded.load_data()
-    environment = EnvironmentInfo(
-        loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
-    )
+    data, environment = load_clients(loaded)
     process = build_scenario_process(loaded, environment, rounds or loaded.rounds)
     membership = find_members(loaded.groups, environment) if loaded.groups else None
     summary = summarize_participation_process(process, rounds or loaded.rounds, list(loaded.groups or ()), membership)

@@ -7,8 +7,8 @@ from pathlib import Path
 import typer
 
 from fedsim.analysis.views.schedule import chart_fit
+from fedsim.cli.scenario.clients import load_clients
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.data.client_naming import get_client_names
 from fedsim.participation import trace_fitting
 from fedsim.participation.traces.nesting import find_traces
 from fedsim.participation.traces.replay import AvailabilityTraceProcess
@@ -68,9 +68,7 @@ def _read_availability(
 
 def _find_only_trace(file: str, set: list[str]) -> AvailabilityTraceProcess:
     scenario = load(file, set)
-    data = scenario.load_data()
-    names = get_client_names(data)
-    world = EnvironmentInfo(scenario.seed, data.num_clients, data.label_counts, scenario.folder, client_names=names)
+    _, world = load_clients(scenario)
     traces = {one.trace.log: one.trace for one in find_traces(scenario.effective_participation.process(world))}
     if len(traces) != 1:
         raise ScenarioError(f"{file}: participation: `fit` needs one log of `kind: trace`, but there are {len(traces)}")

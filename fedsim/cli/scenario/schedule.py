@@ -10,6 +10,7 @@ import typer
 
 from fedsim.cli.options import RoundsOption, SetOption
 from fedsim.cli.scenario.attack_odds import build_scenario_process
+from fedsim.cli.scenario.clients import load_clients
 
 
 def schedule(
@@ -27,8 +28,6 @@ def schedule(
     --------
     fedsim schedule mine.yaml --out schedule.npz
     """
-    from fedsim.core import EnvironmentInfo
-    from fedsim.data.client_naming import get_client_names
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.participation.traces.nesting import list_dropout_traces
     from fedsim.scenario import load
@@ -47,10 +46,7 @@ def schedule(
         digest = write_arrival_schedule(out, arrivals, count)
         typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return
-    data = loaded.load_data()
-    environment = EnvironmentInfo(
-        loaded.seed, data.num_clients, data.label_counts, loaded.folder, client_names=get_client_names(data)
-    )
+    _, environment = load_clients(loaded)
     process = build_scenario_process(loaded, environment, count)
     digest = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")

@@ -9,7 +9,7 @@ from functools import partial
 from fedsim.core import ClientData, EnvironmentInfo, ParticipationProcess, Population
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.contracts import Ids
-from fedsim.data.client_naming import get_client_names
+from fedsim.data.client_labels import LabelReader, describe_clients
 from fedsim.participation.attackers import add_attackers
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients
@@ -22,15 +22,16 @@ from fedsim.strategies.clusters.clustered import get_clients_per_cluster
 
 
 def build_environment_info(
-    scenario: Scenario, data: ClientData, inputs: Sequence[HashedInputFile], first_format: int | None = None
+    scenario: Scenario,
+    data: ClientData,
+    inputs: Sequence[HashedInputFile],
+    first_format: int | None = None,
+    read_labels: LabelReader | None = None,
 ) -> EnvironmentInfo:
     """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)
-    names = get_client_names(data, first_format)
-    return EnvironmentInfo(
-        scenario.seed, data.num_clients, data.label_counts, scenario.folder, content, client_names=names
-    )
+    return describe_clients(data, scenario.seed, scenario.folder, content, first_format, read_labels)
 
 
 def build_availability(

@@ -17,6 +17,7 @@ from fedsim.core.config.saved_scenarios import get_behaviors, get_first_format, 
 from fedsim.core.contracts import Parameters, Vector
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import Partitioned
+from fedsim.data.client_labels import LabelReader
 from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.server_examples import take_server_examples
 from fedsim.data.traits import read_data_traits
@@ -209,11 +210,13 @@ def _assemble_experiment(
     held_out = None
     if scenario.evaluate.held_out is not None:
         held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+    # A method that takes examples for its server must meet the same devices as the others.
+    read_labels = LabelReader(data)
     server_examples = None
     if count := scenario.server.examples or read_traits(scenario.strategy.rule).num_server_examples:
         key = "server.examples" if scenario.server.examples else "strategy.root_examples"
         data, server_examples = take_server_examples(data, count, scenario.seed, held_out, key)
-    info = build_environment_info(scenario, data, inputs)
+    info = build_environment_info(scenario, data, inputs, read_labels=read_labels)
     if first_format := get_first_format():
         rules = scenario.client.rules & get_behaviors()
         scenario = replace(scenario, client=replace(scenario.client, rules=rules))
@@ -283,6 +286,7 @@ def _assemble_experiment(
         first_format=first_format,
         membership=membership,
         branch=branch,
+        _read_labels=read_labels,
     )
     experiment = apply_budget(experiment)
     if scenario.stop is not None and scenario.stop.metric is not None:

@@ -7,7 +7,7 @@ from their arguments, and know neither each other nor the experiment.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -49,6 +49,7 @@ from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.needs import has_server
 from fedsim.data import QuadraticData
+from fedsim.data.client_labels import LabelReader
 from fedsim.engine.branch.point import join_rates
 from fedsim.engine.experiment import attendance, client_side, measurement, server_side, variance_estimate
 from fedsim.engine.experiment import uplink_compression as compression
@@ -139,6 +140,7 @@ class Experiment:
     first_format: int | None = None
     membership: Membership | None = None
     branch: BranchPoint | None = None
+    _read_labels: LabelReader | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     @property
     def local_training(self) -> LocalTrainingConfig:
@@ -173,7 +175,9 @@ class Experiment:
     @property
     def environment_info(self) -> EnvironmentInfo:
         """The run's settings that client sampling depends on, such as the seed and the number of clients."""
-        return attendance.build_environment_info(self.scenario, self.data, self.inputs, self.first_format)
+        return attendance.build_environment_info(
+            self.scenario, self.data, self.inputs, self.first_format, self._read_labels
+        )
 
     @property
     def num_nodes(self) -> int:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
-from annotated_types import Ge, Gt, Len, MinLen
+from annotated_types import Ge, Gt, Le, Len, MinLen
 
 from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
@@ -24,6 +24,7 @@ from fedsim.participation.traces.options import LogColumns, LogFormat, State, Ti
 from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
 from fedsim.participation.traces.replay import Timetable
 from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
+from fedsim.participation.traces.tie import ClassName, tie_devices
 from fedsim.tabular.folders import list_parquet_parts, list_table_files
 from fedsim.tabular.numbers import DecimalMark
 from fedsim.tabular.skipped_rows import warn_about_reading
@@ -35,7 +36,7 @@ _TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "dura
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
 """A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
 _DIALECT_KEYS = ("delimiter", "encoding", "sheet", "quoting")
-_LATER_KEYS = (*_LOG_KEYS, *_DIALECT_KEYS, "pace")
+_LATER_KEYS = (*_LOG_KEYS, *_DIALECT_KEYS, "pace", "tie", "rare_classes")
 _SHAPES = ({"time"}, {"start", "end"}, {"start", "duration"})
 _MAX_CHECKED_ROUNDS = 1_000_000
 """Runs with more rounds than this skip the check that at least one client is ever available."""
@@ -71,7 +72,7 @@ class Trace(Participation):
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
-    dataset: Literal["phones"] | None = field(default=None, metadata=ADDED_LATER)
+    dataset: Literal["phones", "skype"] | None = field(default=None, metadata=ADDED_LATER)
     """A log from `fedsim data get`, in place of `file`."""
     columns: LogColumns | None = field(default=None, metadata=ADDED_LATER)
     """The log's columns. Usual names, such as `device`, `start` and `end`, need no key."""
@@ -105,6 +106,11 @@ class Trace(Participation):
     """The sheet of an Excel workbook, if several have the log's columns."""
     quoting: bool | None = field(default=None, metadata=ADDED_LATER)
     """Whether quotation marks enclose cells, as in CSV. By default, this is detected."""
+    tie: Annotated[float, Ge(0), Le(1)] = field(default=0.0, metadata=ADDED_LATER)
+    """How strongly `assign: random` gives the devices that are online least to the clients that hold certain classes,
+    from 0 (not at all) to 1. See [the rules](reference/traces.md#the-tie)."""
+    rare_classes: Annotated[tuple[ClassName, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The classes whose clients a `tie` makes rare. By default, each seed draws an order of all classes."""
 
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
@@ -165,6 +171,8 @@ class Trace(Participation):
             shift_unit_s=choose_shift_unit(lengths_s),
         )
         warn_about_copies(process)
+        if tie := read_option(self, "tie"):
+            return tie_devices(process, world, tie, read_option(self, "rare_classes"))
         return process
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -178,6 +186,9 @@ class Trace(Participation):
             yield "cycle", "`offset_s: random` needs a trace that repeats; remove `cycle: false`"
         if self.assign == "random" and self.client_ids is not None:
             yield "client_ids", "`assign: random` ignores the devices' names; remove one of the two keys"
+        for key in ("tie", "rare_classes"):
+            if read_option(self, key) and self.assign != "random":
+                yield key, "chooses which client follows which device, so it needs `assign: random`"
         given = {role: own for role, own in list_given_columns(self.columns or LogColumns()).items() if own}
         are_positions = {isinstance(column, int) for own in given.values() for column in own}
         if "time" in given and given.keys() & {"start", "end"}:
@@ -195,7 +206,7 @@ class Trace(Participation):
         """Yield (key, error message) for each error in the log."""
         try:
             if not any(Trace.find_problems(self)):
-                self.build_unmodified_process(world)
+                _remove_tie(self).build_unmodified_process(world)
         except ScenarioError as error:
             for line in str(error).splitlines():
                 key, _, message = line.removeprefix("participation.").partition(": ")
@@ -206,7 +217,7 @@ class Trace(Participation):
 
     def explain_no_participants(self, world: EnvironmentInfo, rounds: int) -> str | None:
         """Return a reason if the trace has no available client in the first `rounds` rounds, and None otherwise."""
-        process: object = self.build_unmodified_process(world)
+        process: object = _remove_tie(self).build_unmodified_process(world)
         if isinstance(process, CustomParticipationProcess):
             process = process.inner
         # A subclass may build a process of its own.
@@ -266,6 +277,11 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
     from fedsim.participation.traces.log import read_log
 
     return read_log(path, format)
+
+
+def _remove_tie(trace: Trace) -> Trace:
+    """Return the trace for the checks that run before the data are loaded. It has the same devices."""
+    return replace(trace, tie=0.0) if read_option(trace, "tie") else trace
 
 
 def _locate(trace: Trace, folder: str) -> Path:

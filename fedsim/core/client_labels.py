@@ -1,0 +1,51 @@
+"""Which labels each client holds, in one form for classes, several labels and a regression."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal
+
+import numpy as np
+
+from fedsim.core.contracts import EnvironmentInfo, Ids, Vector
+
+
+@dataclass(frozen=True, eq=False)
+class ClientLabels:
+    """The labels of the clients' training examples.
+
+    Attributes
+    ----------
+    kind : whether an example has one of the `classes`, any of several `labels`, or `numbers` as its target.
+    names : (C,) the name of each class or label. For numbers, these are ranges that hold about a tenth of them each.
+    counts : (N, C) how many of each client's examples have it.
+    totals : (N,) each client's number of examples with a known target.
+    means : (N,) for numbers, each client's mean target.
+    """
+
+    kind: Literal["classes", "labels", "numbers"]
+    names: tuple[str, ...]
+    counts: Ids
+    totals: Ids
+    means: Vector | None = None
+
+    @classmethod
+    def of_classes(cls, counts: Ids, names: tuple[str, ...] | None = None) -> ClientLabels | None:
+        """Return the labels for `ClientData.label_counts`, or None if these have no columns."""
+        if not counts.shape[1]:
+            return None
+        return cls("classes", names or tuple(map(str, range(counts.shape[1]))), counts, counts.sum(axis=1))
+
+    @property
+    def shares(self) -> Vector:
+        """(N, C) the share of each client's examples that have each label."""
+        return self.counts / np.maximum(self.totals, 1)[:, None]
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataEnvironment(EnvironmentInfo):
+    """The environment of a run whose data are loaded. `run_seed` stays when a nested process gets its own `seed`."""
+
+    read_labels: Callable[[], ClientLabels | None] = field(compare=False, repr=False)
+    run_seed: int

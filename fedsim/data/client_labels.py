@@ -1,0 +1,119 @@
+"""Read the labels of a dataset's clients, and describe the clients to a participation process."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+
+import numpy as np
+
+from fedsim.core import ClientData, TargetSpec
+from fedsim.core.client_labels import ClientLabels, DataEnvironment
+from fedsim.core.contracts import Ids, Vector
+from fedsim.data.client_naming import get_client_names
+from fedsim.data.partitioned import Partitioned
+
+_NUM_RANGES = 10
+
+
+@dataclass(frozen=True, eq=False)
+class LabelReader:
+    """Reads the labels once, and only if they are needed. Generated data must create every example for it."""
+
+    data: ClientData
+
+    def __call__(self) -> ClientLabels | None:
+        return self._labels
+
+    @cached_property
+    def _labels(self) -> ClientLabels | None:
+        return read_client_labels(self.data)
+
+
+def describe_clients(
+    data: ClientData,
+    seed: int,
+    folder: str,
+    input_hash: str = "",
+    first_format: int | None = None,
+    read_labels: LabelReader | None = None,
+) -> DataEnvironment:
+    """Return the environment from which a run on these data builds its participation process."""
+    return DataEnvironment(
+        seed,
+        data.num_clients,
+        data.label_counts,
+        folder,
+        input_hash,
+        client_names=get_client_names(data, first_format),
+        read_labels=read_labels or LabelReader(data),
+        run_seed=seed,
+    )
+
+
+def read_client_labels(data: ClientData, clients: Ids | None = None) -> ClientLabels | None:
+    """Return the labels of all clients or of `clients`. Text, masks and other arrays have none, and give None."""
+    targets = TargetSpec.from_data(data)
+    if targets.kind == "labels":
+        values = getattr(data, "values", None)
+        names = None if values is None else tuple(map(str, values))
+        return ClientLabels.of_classes(np.asarray(data.label_counts(clients)), names)
+    if not isinstance(data, Partitioned) or targets.pixel_axes:
+        return None
+    if targets.is_regression:
+        labels = _count_ranges(data)
+    elif targets.num_classes <= 2 and len(targets.shape) == 1:
+        labels = _count_several_labels(data)
+    else:
+        return None
+    if clients is None:
+        return labels
+    means = None if labels.means is None else labels.means[clients]
+    return ClientLabels(labels.kind, labels.names, labels.counts[clients], labels.totals[clients], means)
+
+
+def _count_several_labels(data: Partitioned) -> ClientLabels:
+    (width,) = data.target_shape
+    rows, columns = np.nonzero((np.asarray(data.y) == 1)[data.order])
+    named = getattr(data, "label", None)
+    names = named if isinstance(named, tuple) and len(named) == width else tuple(map(str, range(width)))
+    return ClientLabels("labels", names, _count(data, _list_owners(data)[rows], columns, width), data.num_examples)
+
+
+def _count_ranges(data: Partitioned) -> ClientLabels:
+    """Cut the targets at their deciles. An example with several targets counts with their mean."""
+    values = np.asarray(data.y).reshape(len(data.y), -1).mean(axis=1, dtype=np.float64)[data.order]
+    is_known = np.isfinite(values)
+    owners = _list_owners(data)[is_known]
+    values = values[is_known]
+    cuts = _choose_cuts(values)
+    counts = _count(data, owners, cuts.searchsorted(values), len(cuts) + 1)
+    totals = counts.sum(axis=1)
+    means = np.bincount(owners, values, data.num_clients) / np.maximum(totals, 1)
+    return ClientLabels("numbers", _name_ranges(cuts), counts, totals, means)
+
+
+def _choose_cuts(values: Vector) -> Vector:
+    """Return the upper ends of all ranges but the last. No range is empty."""
+    if not len(values):
+        return values
+    cuts = np.unique(np.quantile(values, np.arange(1, _NUM_RANGES) / _NUM_RANGES, method="lower"))
+    below: Vector = cuts[cuts < values.max()]
+    return below
+
+
+def _name_ranges(cuts: Vector) -> tuple[str, ...]:
+    if not len(cuts):
+        return ("all targets",)
+    digits = next((count for count in range(3, 9) if len({f"{cut:.{count}g}" for cut in cuts}) == len(cuts)), 9)
+    ends = [np.format_float_positional(cut, digits, fractional=False, trim="-") for cut in cuts]
+    return (f"up to {ends[0]}", *(f"{low} to {high}" for low, high in pairwise(ends)), f"above {ends[-1]}")
+
+
+def _list_owners(data: Partitioned) -> Ids:
+    return np.repeat(np.arange(data.num_clients), data.num_examples)
+
+
+def _count(data: Partitioned, owners: Ids, columns: Ids, width: int) -> Ids:
+    return np.bincount(owners * width + columns, minlength=data.num_clients * width).reshape(-1, width)
