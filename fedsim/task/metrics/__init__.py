@@ -19,7 +19,7 @@ def get_catalog() -> Mapping[str, type[Any]]:
     """Return the config class of each built-in metric, by the name that selects it in `task.metrics`.
 
     >>> sorted(get_catalog())[:4]
-    ['accuracy', 'auroc', 'c_index', 'dice']
+    ['accuracy', 'auroc', 'average_precision', 'balanced_accuracy']
     """
     return discover_config_classes(__name__, __path__, "kind")
 
