@@ -17,6 +17,7 @@ from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import read_catalog
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
+from fedsim.metrics.main_metric import get_score
 from fedsim.metrics.registry import MAIN_METRICS, format_unit
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
@@ -33,6 +34,8 @@ def plot_run(summary: Summary, rounds: pd.DataFrame) -> Figure:
         runs.add_curves({(summary["run"], str(metric)): (rows["round"].to_numpy(), rows["value"].to_numpy())})
     results = Results(runs, {"": runs.runs}, any_data=True)
     metrics = [*MAIN_METRICS, *select_metrics(summary.get("final", {}), "table", runs.define), "train_loss"]
+    if score := get_score(summary):
+        metrics.insert(0, score)
     bands = {name: results.compute_bands(name, "none", len(rounds)) for name in metrics if is_measured(name, summary)}
     panels = [plot_metric(results, name, curves) for name, curves in bands.items() if curves]
     return draw_screen_figure(str(summary.get("name", "")), name_methods(panels, results.methods))

@@ -44,7 +44,7 @@ TargetOption = Annotated[
     str | None,
     typer.Option(
         metavar="METRIC=VALUE",
-        help="Report the cost of reaching a target, e.g. test_accuracy=0.9; default `stop.target`.",
+        help="Report the cost of reaching test_accuracy=0.9, say, or 0.9 of `task.score`; default `stop.target`.",
     ),
 ]
 ParallelOption = Annotated[

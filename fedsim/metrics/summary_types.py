@@ -42,6 +42,7 @@ class Summary(TypedDict, total=False):
 
     # What it measured
     final: Mapping[str, float]
+    score: str
     better: Mapping[str, str]
     declared_metrics: Mapping[str, Mapping[str, Any]]
     global_model: Literal["incomplete"]

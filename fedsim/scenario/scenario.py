@@ -49,6 +49,7 @@ from fedsim.scenario.sections import (
     MultiprocessEngine,
     ProbeConfig,
     RayEngine,
+    watch_score,
 )
 from fedsim.scenario.tuning import Tuning
 from fedsim.scenario.yaml_tree import MappingNode
@@ -254,9 +255,11 @@ class Scenario:
     """
 
     def __post_init__(self) -> None:
-        """Fix the groups' order and the rounds for which `privacy.noise: auto` plans, so that they are hashed."""
+        """Fix the groups' order, the metric of `stop`, and the rounds for which `privacy.noise: auto` plans."""
         if self.groups is not None:
             object.__setattr__(self, "groups", NamedSections(self.groups) or None)
+        if self.stop is not None and self.task is not None:
+            object.__setattr__(self, "stop", watch_score(self.stop, self.task))
         privacy = self.privacy
         if isinstance(privacy, ClientSidePrivacy) and privacy.noise == "auto" and privacy.planned_rounds is None:
             object.__setattr__(self, "privacy", replace(privacy, planned_rounds=self.rounds))

@@ -6,7 +6,7 @@ Their docstrings become the configuration reference.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from annotated_types import Ge, Gt, Lt, MinLen
@@ -18,6 +18,7 @@ from fedsim.core.contracts import MemoryOf
 from fedsim.core.evaluation_hooks import AnyEvaluationHook
 from fedsim.scenario.section_types import StrategySection
 from fedsim.strategies import plugin as strategy_plugin
+from fedsim.task.config import LearningTask, name_score
 
 AnyStrategy = Annotated[
     StrategySection,
@@ -363,7 +364,7 @@ class EarlyStoppingConfig:
     """
 
     metric: Annotated[str, MinLen(1)] | None = None
-    """The metric that `target`, `patience` and `worse_than` monitor, for example test_accuracy."""
+    """The metric that `target`, `patience` and `worse_than` monitor, such as test_accuracy; default `task.score`."""
     target: float | None = None
     """Stop the run when the monitored metric reaches this value."""
     patience: Count | None = None
@@ -379,17 +380,23 @@ class EarlyStoppingConfig:
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for early stopping conditions that are incomplete."""
-        watched = any(reason is not None for reason in (self.target, self.patience, self.worse_than))
-        if watched and self.metric is None:
-            subject = "target and patience need" if self.worse_than is None else "worse_than needs"
-            yield "metric", f"is missing; {subject} a metric to monitor"
-        if self.metric is not None and not watched:
+        if self.metric is not None and not watches_metric(self):
             yield "metric", f"also give target or patience, to define when {self.metric} stops the run"
         if self == EarlyStoppingConfig():
             yield "", "has no condition; give `max_virtual_s`, `max_bytes`, or a `metric` with `target` or `patience`"
 
     if TYPE_CHECKING:  # Names of release 0.2.
         problems = find_problems
+
+
+def watches_metric(stop: EarlyStoppingConfig) -> bool:
+    """Return whether a condition needs a metric."""
+    return any(condition is not None for condition in (stop.target, stop.patience, stop.worse_than))
+
+
+def watch_score(stop: EarlyStoppingConfig, task: LearningTask | None) -> EarlyStoppingConfig:
+    """Let conditions without a metric watch `task.score`."""
+    return replace(stop, metric=name_score(task)) if stop.metric is None and watches_metric(stop) else stop
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from sqlalchemy import Column, Row, bindparam, exists, func, literal, select, tr
 from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.metrics.event_json import to_json_types
-from fedsim.metrics.main_metric import choose_main_metric
+from fedsim.metrics.main_metric import add_planned_score, choose_main_metric, get_score
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.store import schema
 from fedsim.store.database import Store
@@ -199,12 +199,15 @@ def choose_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]
     has_metric = [
         exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names
     ]
+    query = select(RUNS.run, RUNS.summary, RUNS.scenario, *has_metric).where(RUNS.run.in_(run_ids))
     with store.read_connection() as connection:
-        rows = connection.execute(select(RUNS.run, RUNS.summary, *has_metric).where(RUNS.run.in_(run_ids))).all()
-    main_metrics = {
-        run: choose_main_metric([json.loads(summary or "{}")], [*compress(names, has)]) for run, summary, *has in rows
-    }
-    return {run: name for run, name in main_metrics.items() if name is not None}
+        rows = connection.execute(query).all()
+    main_metrics = {}
+    for run, text, scenario, *has in rows:
+        summary = add_planned_score(json.loads(text or "{}"), scenario)
+        if name := choose_main_metric([summary], [*compress(names, has), *filter(None, [get_score(summary)])]):
+            main_metrics[run] = name
+    return main_metrics
 
 
 def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:

@@ -42,6 +42,7 @@ from fedsim.study.execution.run_execution import (
     lock_study_folder,
 )
 from fedsim.study.execution.runner import StudyRunner
+from fedsim.study.score_choice import complete_target, warn_of_unchosen_score
 from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
 from fedsim.study.sweep_trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
 from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_not_measured
@@ -243,7 +244,10 @@ def sweep(
         filled = replace(search, options=replace(search.options, trials=search.options.batch))
         naming = next(generate_trials(scenario, filled, SearchTrialScorer(search.options.metric)))
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
+    if search is None or search.options.metric is None:
+        warn_of_unchosen_score((run.scenario for run in plan), None if search is None else "sweep.metric:")
     if target is not None:
+        target = complete_target(target, plan[0].scenario)
         check_ranked_metric("--target", target.metric, [run.scenario for run in plan], target.value)
     first = None if search is None else plan
     points: list[SweepRun] = []

@@ -10,6 +10,7 @@ from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import raise_first_problem
+from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.task import losses, metrics, plugin
 from fedsim.task.default_loss import adapt_loss, choose_default_loss
 from fedsim.task.loss import Loss
@@ -67,6 +68,11 @@ class LearningTask:
     """Whether crops, flips and rotations move the targets with their images. By default they move a target of the
     image's size, or of that size scaled by one factor. Write false for a matrix that is not a map.
     """
+    score: str | None = field(default=None, metadata=ADDED_LATER)
+    """The metric that counts, such as `f1_macro` or `loss`. It scores the clients, and tuning, targets, tables and the
+    dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is accuracy, or else the
+    first metric in the alphabet.
+    """
 
     def __post_init__(self) -> None:
         # The checks of a scenario and public functions look metrics up by name.
@@ -85,15 +91,19 @@ class LearningTask:
         if self.ignore_index is not None and self.loss and self.loss.model_output_kind in ("numbers", "risk"):
             task = _TASK_NAMES[self.loss.model_output_kind]
             yield "ignore_index", f"applies to labels, but {self.loss.kind} is a loss for {task}; remove this key"
+        yield from _find_score_problems(self)
         yield from self._find_metrics_unsuited_to_loss()
 
     def _find_metrics_unsuited_to_loss(self) -> Iterator[tuple[str, str]]:
-        for index, metric in enumerate(self.metrics or ()):
+        keyed = {f"metrics.{index}": metric for index, metric in enumerate(self.metrics or ())}
+        if (scored := _find_scored_metric(self)) is not None and scored not in keyed.values():
+            keyed["score"] = scored
+        for key, metric in keyed.items():
             if self.loss is not None and self.loss.model_output_kind not in (*metric.supported_output_kinds, "any"):
                 actual = _TASK_NAMES[self.loss.model_output_kind]
                 wanted = " or ".join(_TASK_NAMES[kind] for kind in metric.supported_output_kinds)
                 yield (
-                    f"metrics.{index}",
+                    key,
                     f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {actual}; "
                     "choose another metric or another task.loss",
                 )
@@ -117,9 +127,45 @@ class LearningTask:
         )
         task = replace(self, loss=loss, metrics=defaults if self.metrics is None else self.metrics)
         raise_first_problem("task", task._find_metrics_unsuited_to_loss())
-        return task
+        if (scored := _find_scored_metric(task)) is None:
+            return task
+        # The first metric scores the clients.
+        return replace(task, metrics=(scored, *(other for other in task.metrics or () if other.name != scored.name)))
 
     if TYPE_CHECKING:  # Names of release 0.2.
         problems = find_problems
         names = metric_names
         filled = fill_defaults
+
+
+def name_score(task: LearningTask | None) -> str | None:
+    """Return the name under which a run reports `task.score`, or None if that is unset.
+
+    >>> name_score(LearningTask(score="f1_macro")), name_score(LearningTask(score="test_loss"))
+    ('test_f1_macro', 'test_loss')
+    """
+    if task is None or task.score is None:
+        return None
+    return f"test_{task.score if task.score in task.metric_names else task.score.removeprefix('test_')}"
+
+
+def _find_scored_metric(task: LearningTask) -> TaskMetric | None:
+    if (score := name_score(task)) is None:
+        return None
+    name = score.removeprefix("test_")
+    listed = (metric for metric in task.metrics or () if metric.name == name)
+    found: TaskMetric | None = next(listed, None) or metrics.find_builtin_metric(name)
+    return found
+
+
+def _find_score_problems(task: LearningTask) -> Iterator[tuple[str, str]]:
+    if task.score is None or name_score(task) == "test_loss":
+        return
+    metric = _find_scored_metric(task)
+    if metric is None:
+        hint = did_you_mean(task.score, [*task.metric_names, *metrics.get_catalog(), "loss"])
+        yield "score", f"{task.score!r} is not `loss`, a built-in metric or one of task.metrics{hint}"
+    elif metric.better is None:
+        yield "score", f"{metric.name} does not say whether higher or lower is better; set its attribute `better`"
+    elif metric.name not in task.metric_names and hasattr(metric, "find_problems"):
+        yield from (("score", text) for _, text in metric.find_problems())

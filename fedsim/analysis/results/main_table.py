@@ -40,6 +40,7 @@ from fedsim.analysis.results.variance import is_estimate
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
+from fedsim.metrics.main_metric import get_score
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.run_folder.state import MISSING
 
@@ -307,7 +308,9 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
         ]
     else:
         name, value = parse_amount(options.target, "--target", "test_accuracy=0.9")
-        name = name or next(iter(metrics), "") or find_accuracy_or_loss(runs)
+        name = name or next(iter(metrics), "")
+        if not name and not any(get_score(run.row.summary) for run in runs.runs):
+            name = find_accuracy_or_loss(runs)
         name = runs.check_metric(name or runs.find_main_metric("--target"), "--target")
         measures = [*(Measure(runs, other) for other in metrics if other != name), Measure(runs, name, target=value)]
     measures = [replace(m, direction=_find_direction(m) or options.better) for m in measures]

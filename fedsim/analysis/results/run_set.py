@@ -48,7 +48,7 @@ from fedsim.metrics.doubts import (
     get_subject,
     is_held_out_score,
 )
-from fedsim.metrics.main_metric import choose_main_metric, mark_training_score
+from fedsim.metrics.main_metric import add_planned_score, choose_main_metric, mark_training_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.missing_tenths import explain_missing_tenth
@@ -618,7 +618,11 @@ class RunSet:
         if len(named) == 1 and (name := named.pop()) and self.has_metric(name):
             return name
         current = [run for run in self.runs if run.entry is None or run.entry.is_current] or self.runs
-        return choose_main_metric(run.row.summary for run in current) or choose_main_metric((), self.metrics)
+        summaries = [add_planned_score(run.row.summary, run.row.scenario) for run in current]
+        if main := choose_main_metric(summaries):
+            return main
+        planned = [summary for summary in summaries if not (isinstance(summary, Mapping) and summary.get("final"))]
+        return choose_main_metric(planned, self.metrics)
 
     def find_main_metric(self, option: str) -> str:
         """Return `main_metric`. Raise ScenarioError if the runs have none."""

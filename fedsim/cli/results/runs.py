@@ -37,6 +37,7 @@ def runs(
     """
     from fedsim.analysis.frames import open_database_for_reading
     from fedsim.analysis.results.run_grouping import find_distinguishing_settings
+    from fedsim.metrics.main_metric import get_score
     from fedsim.metrics.registry import get_display_name
     from fedsim.metrics.service_client import is_service_url
     from fedsim.store.queries import read_run_list_change_marker
@@ -48,14 +49,16 @@ def runs(
         has_runs = read_run_list_change_marker(database)[0] > 0
     shown = [match for match in matches[:limit] if match.run in rows]
     differences = find_distinguishing_settings(list(rows.values()))
+    scores = filter(None, (get_score(row.summary) for row in rows.values()))
+    formats = dict.fromkeys(scores, ".4g") | FINAL_METRIC_FORMATS
     cells = [
-        _describe_run(rows[match.run], group=match.group, differs=differences[match.run], tags=match.tags_text)
+        _describe_run(rows[match.run], formats, group=match.group, differs=differences[match.run], tags=match.tags_text)
         for match in shown
     ]
     names = ["run", "name", "strategy", "seed", "status", "rounds", "started"]
     names += [name for name in ("group", "differs", "tags") if any(row[name] for row in cells)]
-    body = ([row[name] for name in (*names, *FINAL_METRIC_FORMATS)] for row in cells)
-    print_table("", [*names, *map(get_display_name, FINAL_METRIC_FORMATS)], body, stub=len(names))
+    body = ([row[name] for name in (*names, *formats)] for row in cells)
+    print_table("", [*names, *map(get_display_name, formats)], body, stub=len(names))
     if len(matches) > limit:
         typer.echo(f"{len(matches) - limit} more; increase --limit to show them")
     if has_runs and not matches:
@@ -64,14 +67,14 @@ def runs(
         typer.echo("no runs yet; `fedsim new mine` creates a scenario, and `fedsim demo` runs an example")
 
 
-def _describe_run(row: RunRow, **cells: str) -> dict[str, str]:
+def _describe_run(row: RunRow, formats: dict[str, str], **cells: str) -> dict[str, str]:
     """Add a run's metadata and final metrics to the cells of its row."""
     from fedsim.metrics.validity import is_measured
 
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     cells |= {name: str(getattr(row, name)) for name in ("run", "name", "strategy", "seed", "status")}
-    for name, form in FINAL_METRIC_FORMATS.items():
+    for name, form in formats.items():
         text = f"{final[name]:{form}}" if isinstance(final.get(name), float) else ""
         cells[name] = text if is_measured(name, row.summary) else "–"
     return cells | {"rounds": f"{row.round}/{row.rounds}", "started": _format_timestamp(row.started)}

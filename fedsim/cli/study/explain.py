@@ -40,7 +40,7 @@ def explain(
         bool, typer.Option("--full", help="Also train with all clients, for the cost of small cohorts.")
     ] = False,
     metric: Annotated[
-        str | None, typer.Option(metavar="NAME", help="The score; default the task's, such as test_accuracy.")
+        str | None, typer.Option(metavar="NAME", help="The score, also for tuning; default the study's main metric.")
     ] = None,
     last: Annotated[
         int, typer.Option(min=1, metavar="K", help="Average final values over the last K evaluations.")

@@ -54,6 +54,7 @@ from fedsim.engine.run.summary import build_summary
 from fedsim.metrics import Notice
 from fedsim.metrics.doubts import WARM_START
 from fedsim.metrics.events import Event
+from fedsim.metrics.main_metric import choose_test_score
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.console import ConsoleSink
 from fedsim.metrics.summary_types import Summary
@@ -161,6 +162,7 @@ class RunSession:
             if isinstance(sink, ConsoleSink) and experiment.task is not None:
                 sink.add_note(experiment.task_choice.describe(), style="")
                 sink.is_global_model_untrained = experiment.is_global_model_untrained
+                sink.score = choose_test_score(experiment.task)
         self._stored_branches = mkl_branches or MklBranches()
         self.hosts_mkl_branch: str | None = None
         """The hosts' branch of MKL, if it is not this process's."""

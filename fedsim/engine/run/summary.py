@@ -40,6 +40,7 @@ from fedsim.scenario.plugins import (
     list_plugins_without_source_file,
 )
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
+from fedsim.task.config import name_score
 
 
 class SessionState(Protocol):
@@ -140,6 +141,8 @@ def _describe_results(session: SessionState) -> Summary:
     if experiment.gossip_settings is None and experiment.trainer.personal_tensor_names:
         summary["personal_tensors"] = list(experiment.trainer.personal_tensor_names)
     summary["final"] = latest.get("final", {})
+    if score := name_score(experiment.task):
+        summary["score"] = score
     if isinstance(experiment.data, EncodedTable) and (forecast := experiment.data.describe_forecast()):
         summary[FORECAST] = forecast
     if better := record_directions(session.catalog, summary["final"]):

@@ -40,7 +40,7 @@ PROGRESS_PRIORITY = (
     "round", "test_accuracy", "personal", "eta", "dp_epsilon", "virtual_s", "client_updates", "test_loss",
     "train_loss", "rate", "cohort_size",
 )  # fmt: skip
-"""The pieces of the progress line, in the order in which they get space on a narrow terminal."""
+"""The pieces of the progress line, in the order in which they get space on a narrow terminal after the run's score."""
 MAX_CLIENT_NOTICES = 5
 """How many notices about clients are printed; the store has all of them. Notices about hosts are always printed."""
 
@@ -72,6 +72,8 @@ class ConsoleSink(Sink):
     interval_s = 0.1
     is_global_model_untrained = False
     """Whether the progress line shows the scores of the personal models instead of the global model's."""
+    score: str | None = None
+    """The global model's main metric, which the progress line adds."""
     evaluate_every: int | None = None
     """The rounds between evaluations, if known. In a log, such a round waits for its scores."""
 
@@ -168,6 +170,8 @@ class ConsoleSink(Sink):
             for name in values:
                 if name.startswith("personal_") and name.endswith("_mean"):
                     parts["personal"] = f"{self.catalog.get_title(name)} {values[name]:.4g}"
+        elif self.score in values and self.score not in parts:
+            parts[self.score] = f"{self.catalog.get_title(self.score)} {values[self.score]:<6.4g}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
@@ -182,7 +186,8 @@ class ConsoleSink(Sink):
         parts = self._build_progress_line_fields(latest, {**self._latest, **self._evaluated})
         width = self._console.width - 1  # some terminals wrap when the last column is used
         shown: list[str] = []
-        for name in dict.fromkeys([*PROGRESS_PRIORITY, *parts]):
+        leading = [] if self.score is None else [self.score]
+        for name in dict.fromkeys(["round", *leading, *PROGRESS_PRIORITY, *parts]):
             if name in parts and sum(len(parts[k]) + 2 for k in (*shown, name)) - 2 <= width:
                 shown.append(name)
         self._erase_progress()

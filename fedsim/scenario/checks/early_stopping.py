@@ -10,8 +10,8 @@ from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.features import list_traces
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
-from fedsim.scenario.sections import EarlyStoppingConfig
-from fedsim.task import LearningTask
+from fedsim.scenario.sections import EarlyStoppingConfig, watch_score, watches_metric
+from fedsim.task.config import LearningTask, name_score
 
 
 def _is_task_metric(name: str) -> bool:
@@ -19,12 +19,17 @@ def _is_task_metric(name: str) -> bool:
     return definition is not None and definition.when == ("task",)
 
 
-@register_check("stop.metric")
+@register_check("stop")
 def check_early_stopping_metric(stop: EarlyStoppingConfig, task: LearningTask | None) -> ProblemIterator:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
-    assert stop.metric is not None
+    stop = watch_score(stop, task)
+    if stop.metric is None:
+        if watches_metric(stop):
+            subject = "target and patience need" if stop.worse_than is None else "worse_than needs"
+            yield ("stop", "metric"), f"is missing; {subject} a metric to monitor, or `task.score`"
+        return
     task_metrics = () if task is None else task.metrics or ()
-    measured = {f"test_{metric.name}" for metric in task_metrics}
+    measured = {f"test_{metric.name}" for metric in task_metrics} | {name_score(task)}
     message = explain_unrankable_metric(stop.metric)
     if message is not None:
         yield ("stop", "metric"), message

@@ -30,7 +30,6 @@ from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.wording import count_noun
-from fedsim.metrics.doubts import is_held_out_score
 from fedsim.models.lora import find_lora
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
@@ -62,6 +61,7 @@ from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.execution.stored_runs import find_study_from_older_release
 from fedsim.study.execution.workers import WorkerPool, validate_runs_in_worker
+from fedsim.study.score_choice import complete_target, tune_for, warn_of_unchosen_score
 from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
 from fedsim.study.tuning.failures import name_trial
 from fedsim.study.tuning.held_out import SplitFixer
@@ -181,11 +181,10 @@ def compare(
         log.warning("card.tune: is ignored by `fedsim compare`; move it to a section `tune`, or use `fedsim reproduce`")
     compared_seeds = choose_seeds(scenario, seeds)
     signals = signals or get_stop_signals()
-    target = target or get_stop_target(scenario)
+    target = get_stop_target(scenario) if target is None else complete_target(target, scenario, metric)
+    tune = tune_for(metric, tune)
     if metric is not None:
         extra_metrics = (*extra_metrics, metric)
-        if tune is not None and tune.metric is None and (is_held_out_score(metric) or metric == "distance"):
-            tune = replace(tune, metric=metric)
     with open_comparison(scenario, "compare", compared_seeds, out, tune, baseline, target, metric) as (study, folder):
         runner = StudyRunner(
             folder,
@@ -228,6 +227,8 @@ def open_comparison(
     warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
     warn_of_unused_seeds(scenario, seeds)
     warn_of_different_definitions(run.scenario for run in runs)
+    if metric is None:
+        warn_of_unchosen_score((run.scenario for run in runs), "--metric")
     trials = [run for run in runs if run.trial is not None]
     with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
         yield plan(StoredTuning() if tune is None else find_stored_tuning(folder)), folder
@@ -569,15 +570,17 @@ def get_stop_target(scenario: Scenario) -> TargetMetricValue | None:
 def parse_target_metric_value(text: str) -> TargetMetricValue:
     """Parse the option `--target METRIC=VALUE`, which sets a metric value that the compared runs should reach.
 
+    A number alone gives a target without a metric's name, which the study completes.
+
     >>> parse_target_metric_value("test_accuracy=0.9").value
     0.9
     """
-    metric, equals, value = text.partition("=")
+    metric, _, value = text.rpartition("=")
     try:
         number = float(value)
     except ValueError:
         number = float("nan")
-    if not equals or not isfinite(number):
+    if not isfinite(number):
         raise ScenarioError(f"--target: write it as METRIC=VALUE, for instance test_accuracy=0.9; got {text!r}")
     return TargetMetricValue(metric.strip(), number)
 

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.explanation import IGNORED_STOPS, Explanation, collect_explanation, write_explanation_files
+from fedsim.analysis.results.study_plan import read_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.core import ScenarioError
+from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
 from fedsim.scenario import Scenario, add_source_locations
-from fedsim.study.comparison.compare import open_comparison, plan_comparison, run_comparison
+from fedsim.study.comparison.compare import open_comparison, parse_target_metric_value, plan_comparison, run_comparison
 from fedsim.study.comparison.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
 from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.execution.runner import StudyRunner
-from fedsim.study.tuning.optimized_metric import check_metric_is_reported
+from fedsim.study.score_choice import tune_for
+from fedsim.study.tuning.optimized_metric import check_ranked_metric
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions, read_tuning_request
 from fedsim.system.files import reporting_disk_errors
 from fedsim.system.signals import get_stop_signals
@@ -42,11 +46,16 @@ def explain(
     progress: StudyProgress | None = None,
 ) -> Explanation:
     """Train on all schedules, and write the table and the figure. `fedsim.explain` describes the arguments."""
-    _check(scenario, seeds, metric, last)
+    study_metric, study_target = _read_study_choices(out)
+    metric = _check_and_choose_metric(scenario, seeds, last, metric, study_metric)
+    tune = tune_for(metric, tune or read_tuning_request(scenario))
     schedules = [SHUFFLED_ROUNDS, SHUFFLED_CLIENTS]
     if full:
         schedules.append(FULL)
-    with open_comparison(scenario, "explain", seeds, out, tune or read_tuning_request(scenario)) as (study, folder):
+    with open_comparison(scenario, "explain", seeds, out, tune, metric=metric) as (study, folder):
+        # The study's plan is written again, and keeps the metric and the target that `compare` gave it.
+        target = parse_target_metric_value(study_target) if study_target else None
+        study = replace(study, metric=study_metric or None, target=target)
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
         )
@@ -58,6 +67,7 @@ def explain(
             runner.report(IGNORED_STOPS)
         runner.report("training on the actual schedule")
         actual = run_comparison(study, runner, last, [metric] if metric else [], None)
+        actual = {label: replace(one, requested_target=None, _requested_metric=metric) for label, one in actual.items()}
         runner.report("training on the shuffled schedules")
         settings = {
             part.setting.name: _run_shuffles(actual[part.setting.label], part.scenarios, schedules, runner)
@@ -69,7 +79,19 @@ def explain(
         return explanation
 
 
-def _check(scenario: Scenario, seeds: tuple[int, ...], metric: str | None, last: int) -> None:
+def _read_study_choices(out: str | Path | None) -> tuple[str, str]:
+    """Return the metric and the target of the comparison in a folder. Each may be empty."""
+    entries = {}
+    # Opening the folder reports an invalid path.
+    with suppress(OSError, ValueError):
+        entries = {} if out is None else read_plan(resolve_path(out))
+    return next(((entry.metric, entry.target) for entry in entries.values() if entry.is_current), ("", ""))
+
+
+def _check_and_choose_metric(
+    scenario: Scenario, seeds: tuple[int, ...], last: int, metric: str | None, study_metric: str
+) -> str | None:
+    """Return `--metric`, or else the study's metric if the shuffled runs can be scored by it."""
     if last < 1:
         raise ScenarioError(f"--last: must be at least 1, got {last}")
     runs = [run for part in plan_comparison(scenario, seeds, None, None, None).parts for run in part.scenarios.values()]
@@ -81,7 +103,13 @@ def _check(scenario: Scenario, seeds: tuple[int, ...], metric: str | None, last:
     if metric is not None:
         if problem := explain_unrankable_metric(metric) or explain_lost_metric(metric):
             raise ScenarioError(f"--metric: {problem}")
-        check_metric_is_reported("--metric", metric, runs)
+        return metric
+    if study_metric and not explain_lost_metric(study_metric):
+        # The scenario may no longer measure it.
+        with suppress(ScenarioError):
+            check_ranked_metric("--metric", study_metric, runs)
+            return study_metric
+    return None
 
 
 def _run_shuffles(
