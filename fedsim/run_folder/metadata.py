@@ -53,6 +53,7 @@ def write_run_metadata(
     kernel: str | None = None,
     library: str | None = None,
     mkl: MklBranches | None = None,
+    first_format: int | None = None,
 ) -> None:
     """Write a run's metadata file (.run.json), which `fedsim resume` reads.
 
@@ -64,8 +65,9 @@ def write_run_metadata(
     kernel : the name of the implementation of local training that the run uses on a CPU.
     library : the version of the native library, if that is the kernel.
     mkl : the run's branches of MKL.
+    first_format : the format of the earlier release whose rules a new run follows, if any.
     """
-    first_format = RUN_FORMAT.version
+    first_format = first_format or RUN_FORMAT.version
     kernel_rules = KERNEL_RULES
     origin = scenario.origin
     source = None if origin is None else os.path.abspath(Path(origin.folder, Path(origin.file).name))

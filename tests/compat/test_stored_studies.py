@@ -15,6 +15,7 @@ from fedsim.analysis.cards.files import read_card_json
 from fedsim.cli import main
 from fedsim.run_folder.metadata import RunMetadata
 from tests.compat.freeze import list_releases
+from tests.compat.test_stored_runs import is_bitwise
 from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
@@ -122,6 +123,10 @@ def test_an_interrupted_tuning_continues_with_the_trials_of_its_release(release,
     assert set(before) < set(read_runs(study, "tuning/*/.run.json", "run"))
     for pattern in ("tuning/*/summary.json", "*/summary.json"):
         assert read_runs(study, pattern, "scenario_hash") == read_runs(finished, pattern, "scenario_hash")
+        if is_bitwise("tuned"):
+            assert read_runs(study, pattern, "params_sha256") == read_runs(finished, pattern, "params_sha256")
+    for pattern in ("tuning/*/.run.json", "*/.run.json"):
+        assert read_runs(study, pattern, "first_format") == read_runs(finished, pattern, "first_format")
 
 
 @pytest.mark.usefixtures("quick_studies")

@@ -113,6 +113,7 @@ class RunOutputs:
             experiment.trainer.kernel_choice.kernel,
             experiment.native_library,
             self.mkl_branches,
+            experiment.first_format,
         )
 
     def finish(self, summary: Summary, write_models: Callable[[], None], notice: Callable[[str, str], None]) -> Summary:

@@ -6,12 +6,12 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.host_checks import require_library
+from fedsim.backends.host_checks import has_portable_build, require_library
 from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
@@ -46,6 +46,7 @@ from fedsim.run_folder.formats.client_values import read_client_values
 from fedsim.run_folder.formats.models import has_client_models, read_client_model, read_params
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_events
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import save_plugin_traceback
 from fedsim.run_folder.previous_run import PreviousRun, read_previous_run, reject_changed_overrides_on_resume
 from fedsim.run_folder.reader import read_settings
@@ -420,9 +421,14 @@ def open_new_run(
     data: ClientData | None = None,
     inputs: Sequence[HashedInputFile] | None = None,
     signals: StopSignals | None = None,
+    first_format: int | None = None,
+    stored_branches: MklBranches | None = None,
     **options: Any,
 ) -> Iterator[RunSession]:
-    """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
+    """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it.
+
+    In a study that an earlier release began, the run takes that release's `first_format` and `stored_branches` of MKL.
+    """
     if scenario.branch is not None:
         text = "this is the scenario of a branch, which needs its parent's state"
         raise ScenarioError(f"branch: {text}; use `fedsim resume`, or add `--set branch=null` to train from round 1")
@@ -431,9 +437,20 @@ def open_new_run(
     if options.get("destination") is None:
         check_service_token(scenario.metrics.service, scenario.metrics.token_env)
     free_finished_runs()
-    experiment = build_experiment(scenario, data, inputs)
+    if first_format is not None and scenario.client.kernel == "auto" and has_portable_build():
+        # Only a run that began with the slow build must keep it.
+        rules = replace(scenario.client.rules, native=False)
+        scenario = replace(scenario, client=replace(scenario.client, rules=rules))
+    with nullcontext() if first_format is None else loading_saved_scenario(first_format=first_format):
+        experiment = build_experiment(scenario, data, inputs)
     log_warnings(experiment)
-    mkl.warn_of_missed_default()
+    if stored_branches is None:
+        mkl.warn_of_missed_default()
+    else:
+        for line in (*list_stored_run_warnings(experiment), *explain_missed_branch(stored_branches)):
+            log.warning("%s", line)
+        if stored_branches.driver is not None and mkl.uses_branch(stored_branches.driver):
+            options["mkl_branches"] = stored_branches
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
     folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs)

@@ -56,7 +56,7 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
     pending = {
         index: with_shared_results_database(job.scenario, job.folder)
         for index, job in jobs.items()
-        if not job.overwrite and not job.folder.exists() and _writes_only_to_folder_and_database(job.scenario)
+        if _may_be_copied(job)
     }
     targets = {index: resolve_run_database_address(jobs[index].folder, s.metrics.store) for index, s in pending.items()}
     copied = {}
@@ -79,7 +79,11 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
     return finished
 
 
-def _writes_only_to_folder_and_database(scenario: Scenario) -> bool:
+def _may_be_copied(job: ExecutableRun) -> bool:
+    # Only the runs of this release are copied, which have other rules than a precedent's.
+    if job.overwrite or job.precedent is not None or job.folder.exists():
+        return False
+    scenario = job.scenario
     has_outside_checkpoints = scenario.checkpoint is not None and scenario.checkpoint.path is not None
     return not (scenario.metrics.sinks or scenario.metrics.service or has_outside_checkpoints)
 

@@ -16,25 +16,26 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.results.methods import name_run_folder
 from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
-from fedsim.core.behaviors import OLDEST_FORMAT
+from fedsim.core.behaviors import OLDEST_FORMAT, Behaviors
 from fedsim.core.config.input_files import (
     HashedInputFile,
     describe_input_changes,
     require_unchanged_input_files,
     resolve_path,
 )
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.config.saved_scenarios import get_behaviors, loading_saved_scenario
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
-from fedsim.engine.run.node_count import choose_node_count
+from fedsim.engine.run.node_count import choose_node_count, use_node_count_of_cpu
 from fedsim.metrics.summary_types import Summary
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
+from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
 from fedsim.run_folder.user_files import find_user_files, require_free_names
 from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
@@ -60,6 +61,7 @@ from fedsim.scenario.plugins import (
 )
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.execution.cluster.connection import keep_ray_session_open
+from fedsim.study.execution.precedent import Precedent, choose_precedent, following
 from fedsim.study.execution.run_warnings import (
     UNCOUNTED,
     RunWarning,
@@ -182,6 +184,7 @@ class ExecutableRun:
     cluster_address : the address of the Ray cluster to run on, if any.
     final_folder : the folder's final path, if the results will be copied to another machine.
     is_trial : whether it is a trial of tuning.
+    precedent : the earlier release's rules by which it trains, if any.
     """
 
     scenario: Scenario
@@ -191,13 +194,21 @@ class ExecutableRun:
     cluster_address: str | None = None
     final_folder: Path | None = None
     is_trial: bool = False
+    precedent: Precedent | None = None
 
     @classmethod
-    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, overwrite: bool) -> ExecutableRun:
-        """Make a planned run of a comparison or sweep ready to execute, by assigning it the output folder `folder`."""
+    def from_planned_run(
+        cls, planned: PlannedRun, folder: Path, *, overwrite: bool, precedent: Precedent | None = None
+    ) -> ExecutableRun:
+        """Make a planned run ready to execute in `folder`. `precedent` is that of its study."""
         scenario = planned.scenario if overwrite else keep_stored_node_count(folder, planned)
+        own = None if overwrite else choose_precedent(folder, scenario, precedent)
+        has_old_default = own is not None and not Behaviors.of_format(own.first_format).has_one_node_on_one_gpu
+        if has_old_default and planned.has_default_nodes and not has_scenario(folder):
+            scenario = use_node_count_of_cpu(scenario)
+        is_trial = planned.trial is not None
         return cls(
-            scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=planned.trial is not None
+            scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=is_trial, precedent=own
         )
 
 
@@ -371,7 +382,7 @@ def _warn_of_misread_logits(stored: StoredRun, planned: PlannedRun, summary: Sum
 
 
 def split_finished_and_pending_runs(
-    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
+    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool, precedent: Precedent | None = None
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
 
@@ -386,7 +397,7 @@ def split_finished_and_pending_runs(
             repeat_data_warnings(folder.name, result.summary)
         else:
             require_free_names(folder, find_user_files(folder))
-            jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite)
+            jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite, precedent=precedent)
     warn_of_unmeasured_metrics([(plan[index].scenario, result.summary) for index, result in finished.items()])
     return finished, jobs
 
@@ -535,7 +546,7 @@ class SequentialScenarioRunner:
     def load_data(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> ClientData:
         """Load a scenario's dataset. If the previous run used the same data, return the cached copy instead."""
         files = [file for file in inputs if file.key[0] == "data"]
-        cache_key = identify_data(scenario, inputs)
+        cache_key = identify_data(scenario, inputs), get_behaviors()
         if self._data is None or self._data[0] != cache_key:
             self._data = None  # Free the old data first.
             require_unchanged_input_files(files, since="since this run was planned")
@@ -579,7 +590,12 @@ class SequentialScenarioRunner:
         traceback is printed and the run is reported as failed.
         """
         steps = self.run_pausing_each_round(
-            job.scenario, job.folder, overwrite=job.overwrite, inputs=job.inputs, final_folder=job.final_folder
+            job.scenario,
+            job.folder,
+            overwrite=job.overwrite,
+            inputs=job.inputs,
+            final_folder=job.final_folder,
+            precedent=job.precedent,
         )
         try:
             return (yield from attribute_steps((job.final_folder or job.folder).name, steps))
@@ -596,11 +612,12 @@ class SequentialScenarioRunner:
         overwrite: bool = False,
         inputs: Sequence[HashedInputFile] | None = None,
         final_folder: Path | None = None,
+        precedent: Precedent | None = None,
     ) -> Suspendable[RunResult]:
         """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
         try:
             hashed_inputs = hash_input_files(scenario) if inputs is None else inputs
-            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder)
+            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder, precedent)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
                 self._close_ray_session()  # The next run opens a new session.
@@ -618,11 +635,17 @@ class SequentialScenarioRunner:
         overwrite: bool,
         inputs: Sequence[HashedInputFile],
         final_folder: Path | None,
+        precedent: Precedent | None,
     ) -> Suspendable[Run]:
+        from fedsim.clients import mkl
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
         remember_passwords(scenario)
-        data = self.load_data(scenario, inputs)
+        if precedent is not None:
+            # This must precede the first computation, which fixes the branch for the whole process.
+            mkl.fix_branch(precedent.mkl_branch)
+        with following(precedent):
+            data = self.load_data(scenario, inputs)
         common: Any = {
             "signals": self._signals,
             "data": data,
@@ -646,6 +669,8 @@ class SequentialScenarioRunner:
                 pass  # There is nothing to resume, so start from round 1.
         scenario = with_shared_results_database(scenario, folder)
         exists |= was_cut_off_at_start(folder)
+        if precedent is not None:
+            common |= {"first_format": precedent.first_format, "stored_branches": MklBranches(precedent.mkl_branch)}
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
             session.data_warnings = self._data_texts

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
+from fedsim.core.behaviors import RELEASES
 from fedsim.metrics.limits import read_limits
+from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario.sections import get_requested_device
 from fedsim.store.service_sink import check_service_token
 from fedsim.study.cards.progress import Kind
 from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.copied_runs import copy_finished_runs
 from fedsim.study.execution.forking import count_worker_processes
+from fedsim.study.execution.precedent import Precedent, find_precedent
 from fedsim.study.execution.run_execution import (
     ExecutableRun,
     JobsByIndex,
@@ -58,6 +61,8 @@ class StudyRunner:
     journal: Journal | None = None
     progress: StudyProgress | None = None
     pool: WorkerPool | None = None
+    _precedents: list[Precedent | None] = field(default_factory=list, repr=False)
+    """Holds one item after the first batch. The copies that `replace` makes share the list."""
 
     def run(
         self,
@@ -70,7 +75,9 @@ class StudyRunner:
         `on_start` gets the finished and the pending runs by index, and `on_result` gets each pending run when it ends.
         """
         reasons = explain_why_runs_are_repeated(self.folder, plan)
-        results, jobs = split_finished_and_pending_runs(self.folder, plan, overwrite=self.overwrite)
+        results, jobs = split_finished_and_pending_runs(
+            self.folder, plan, overwrite=self.overwrite, precedent=self._find_precedent(plan)
+        )
         if self.copies:
             results |= copy_finished_runs(plan, jobs)
         if self.journal is not None:
@@ -118,6 +125,20 @@ class StudyRunner:
             if plan[index].trial is None:
                 report_limits(result.folder.name, read_limits(result.summary).values())
         return [results[index] for index in range(len(plan))]
+
+    def _find_precedent(self, plan: Sequence[PlannedRun]) -> Precedent | None:
+        """Let the first batch decide for the whole study. It may run in the subfolder of the trials."""
+        if plan and not self._precedents:
+            is_tuning = self.folder.name == TUNING_FOLDER and any(run.trial is not None for run in plan)
+            study = self.folder.parent if is_tuning else self.folder
+            precedent = None if self.overwrite else find_precedent(study, plan)
+            self._precedents.append(precedent)
+            if precedent is not None:
+                self.report(
+                    f"release {RELEASES[precedent.first_format]} began this study, so further runs keep its rules; "
+                    "for the current ones, use --overwrite or another --out"
+                )
+        return next(iter(self._precedents), None)
 
     def expecting(self, runs: Sequence[PlannedRun]) -> StudyRunner:
         """Choose the number of processes for all of a study's runs, if they come in batches too small to tell."""

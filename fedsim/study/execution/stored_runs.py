@@ -7,7 +7,7 @@ be computed again. This module recognizes their folders by the settings recorded
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -65,8 +65,11 @@ class StoredRun:
 
     def has_same_settings_as(self, planned: PlannedRunProtocol) -> bool:
         """Return whether the stored run has the same settings as a planned run, ignoring the input files."""
-        if self.metadata.scenario.get("seed") != planned.scenario.seed:
-            return False
+        has_same_seed = self.metadata.scenario.get("seed") == planned.scenario.seed
+        return has_same_seed and self.has_same_sections_as(planned, ignore=UNHASHED_SECTIONS)
+
+    def has_same_sections_as(self, planned: PlannedRunProtocol, ignore: Collection[str]) -> bool:
+        """Compare the settings with those of a planned run, except for some sections."""
         try:
             stored = (
                 self.metadata.update_input_paths(planned.scenario, planned.inputs)
@@ -76,7 +79,7 @@ class StoredRun:
         except (KeyError, IndexError, TypeError):  # The two scenarios do not even have the same sections.
             return False
         return matches_stored_config(
-            self._adapt_scenario_to_run_of_old_release(self.adapt_nodes(planned)), stored, ignore=UNHASHED_SECTIONS
+            self._adapt_scenario_to_run_of_old_release(self.adapt_nodes(planned)), stored, ignore
         )
 
     def _adapt_scenario_to_run_of_old_release(self, scenario: Scenario) -> Scenario:
@@ -154,14 +157,24 @@ def list_stored_runs(parent: Path) -> list[StoredRun]:
     return [StoredRun(folder, metadata) for folder, metadata in read_study_metadata(parent)]
 
 
+def get_label(folder: Path) -> str:
+    """Return the name of a run's folder without its hash."""
+    return re.sub(r"-[0-9a-f]{8}(-\d{1,7})?$", "", folder.name)
+
+
+def index_by_label(plan: Iterable[PlannedRunProtocol]) -> dict[str, PlannedRunProtocol]:
+    """Return planned runs by `get_label` of the folders that any release gave them."""
+    return {name(run.label): run for run in plan for name in (slugify, name_run_folder)}
+
+
 def note_replaced_runs(study: Path, plan: Mapping[Path, PlannedRunProtocol]) -> None:
     """Record the stored runs that have a planned run's name and settings, but a corrected fault or changed inputs."""
     replaced = read_replaced_runs(study)
-    by_label = {name(run.label): run for run in plan.values() for name in (slugify, name_run_folder)}
+    by_label = index_by_label(plan.values())
     for folder in study.glob("*-*"):
         if folder in plan:
             replaced -= {read_run_id(folder)} if replaced else set()
-        elif planned := by_label.get(re.sub(r"-[0-9a-f]{8}(-\d{1,7})?$", "", folder.name)):
+        elif planned := by_label.get(get_label(folder)):
             with suppress(*METADATA_ERRORS):
                 stored = StoredRun(folder, RunMetadata.read(folder))
                 if stored.is_replaced_by(planned):
