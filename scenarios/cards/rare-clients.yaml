@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Which method wins when clients are rare? Nine methods with equal tuning, under four patterns of availability.
+# Which method wins when clients are rare? Ten methods with equal tuning, under four patterns of availability.
 #
 #   fedsim data get cifar10
 #   fedsim reproduce rare-clients
@@ -37,6 +37,7 @@ compare:
   - {name: FedAWE with clip, strategy: {name: fedawe, clip: 0.5}}
   - {name: Gossip with balance, strategy: {name: gossip, preset: rare, evaluate_nodes: 3}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
+  - {name: FedAvgM, strategy: {name: fedavgm}}
 
 across:
   availability:
@@ -52,7 +53,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Nine equally tuned methods on CIFAR-10, when clients are rare
+  title: Ten equally tuned methods on CIFAR-10, when clients are rare
   source: {paper: "fedsim's own benchmark, with the law for participation of Wang and Ji, ICLR 2024"}
   ours:
     - >-
@@ -86,6 +87,9 @@ card:
     - >-
       FedStale-recent: it is fedsim's own variant, and tunes only the two rates. Its row was added after the others were
       known. A pilot on CIFAR-10 chose its options, and saw the test seeds 11, 12 and 19
+    - >-
+      FedAvgM: its momentum is 0.9, and it tunes only the two rates. Its row was added after the others were known, and
+      after untuned runs on the test seeds 11 to 13
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -103,6 +107,8 @@ card:
       FedAWE: {strategy.server_lr: [0.1], strategy.output: [mean, average]}
       SCAFFOLD with strength: {strategy.strength: [0.5]}
       FedAWE with clip: {client.lr: [0.1], strategy.server_lr: [1], strategy.output: [mean, average]}
+      # A momentum of 0.9 makes a step ten times as long.
+      FedAvgM: {client.lr: [0.005]}
     trials: {validation: 0.1, evaluate.clients: null, evaluate.update_variance: false}
   columns:
     [test_accuracy, client_accuracy_p1, node_accuracy_mean, rounds_to_target, bytes_sent, bytes_stored, sampling_variance]
@@ -111,6 +117,7 @@ card:
     - {says: FedStale beats FedAvg, of: FedStale, above: FedAvg}
     - {says: FedAU beats FedAvg, of: FedAU, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, of: FedStale-recent, above: FedAvg}
+    - {says: FedAvgM beats FedAvg, of: FedAvgM, above: FedAvg}
   hours: {full: 9.6, quick: 0.11}
   quick:
     rounds: 16
