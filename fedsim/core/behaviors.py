@@ -252,6 +252,12 @@ class Behaviors:
     ranks_unscored_clients: bool = since(
         "0.10", "The tenths of `client_accuracy_p1` and its like are those of all clients, not only the scored ones."
     )
+    reads_output_scale: bool = since(
+        "0.12", "Metrics, local objectives and attacks read a model's outputs on the scale that its loss gives them."
+    )
+    translates_unreduced_losses: bool = since(
+        "0.12", "A PyTorch loss with `reduction: none` has the metrics and the ignored labels of its mean."
+    )
 
     # Privacy
     restricts_amplification: bool = corrected_in(

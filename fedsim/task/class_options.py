@@ -37,6 +37,8 @@ class ClassOptions:
     """The share of each label that is spread evenly over all classes, as in PyTorch."""
     reads_log_probabilities: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether the model applies the log-softmax itself, as for `nn.NLLLoss`."""
+    _divides_by_count: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether a mean leaves the class weights out of its divisor, as that of a loss with `reduction: none` does."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, error message) for weights that leave a mean undefined."""
@@ -64,6 +66,7 @@ def read_class_options(loss: object) -> dict[str, Any]:
         "class_weights": loss.class_weights,
         "label_smoothing": loss.label_smoothing,
         "reads_log_probabilities": loss.reads_log_probabilities,
+        "_divides_by_count": loss._divides_by_count,
     }
     return {name: value for name, value in options.items() if value not in (None, 0)}
 
@@ -78,9 +81,9 @@ def get_class_weights(options: ClassOptions, scores: Tensor) -> Tensor:
 
 
 def weigh_labels(options: ClassOptions, y: Tensor) -> Tensor:
-    """Return each label's weight, which is 0 if it is ignored."""
+    """Return each label's weight in the divisor of a mean, which is 0 if it is ignored."""
     is_known = y != IGNORE_INDEX
-    if options._class_weight_array is None:
+    if options._class_weight_array is None or options._divides_by_count:
         return is_known.float()
     return _to_tensor(options._class_weight_array, y)[y.clamp(min=0)] * is_known
 

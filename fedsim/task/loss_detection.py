@@ -1,32 +1,63 @@
-"""Recognize a custom loss that is the plain cross-entropy, whose derivative is written by hand."""
+"""Learn what a custom loss does, from the PyTorch functions that it calls on one batch."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedsim.core.outputs import Outputs
 from fedsim.task.loss import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
+from fedsim.task.pytorch_losses import find_pytorch_loss
 from fedsim.task.whole_output import takes_whole_output
 
 _PLAIN_OPTIONS = {"ignore_index": -100, "reduction": "none", "label_smoothing": 0.0}
+_USES = {
+    **dict.fromkeys(("cross_entropy", "log_softmax", "softmax"), Outputs("class", "logits")),
+    **dict.fromkeys(("nll_loss", "kl_div"), Outputs("class", "log_probabilities")),
+    **dict.fromkeys(("sigmoid", "log_sigmoid"), Outputs("labels", "logits")),
+    "binary_cross_entropy": Outputs("labels", "probabilities"),
+    "binary_cross_entropy_with_logits": Outputs("numbers", "logits"),
+    "poisson_nll_loss": Outputs("numbers", "log"),
+}
+"""How a function reads its first argument. `numbers` marks those whose `to_prediction` estimates any target."""
 
 
 class _CallRecorder(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self.calls: list[tuple[Callable[..., Any], Sequence[Any], dict[str, Any], Any]] = []
+        self.attempts: list[tuple[Callable[..., Any], Sequence[Any], dict[str, Any]]] = []
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        self.attempts.append((func, args, kwargs or {}))
         result = func(*args, **(kwargs or {}))
         self.calls.append((func, args, kwargs or {}, result))
         return result
+
+
+def find_first_use(loss: Loss, output: Tensor, y: Tensor) -> Outputs | None:
+    """Return how a custom loss reads the outputs, if it passes them unchanged to a function that tells."""
+    given = output if takes_whole_output(loss) else output.clone()
+    # A call that fails tells as much, and the evaluator reports the failure.
+    with suppress(Exception), _CallRecorder() as recorder:
+        loss.compute_per_example(given, y.clone())
+    for function, arguments, options in recorder.attempts:
+        use = _USES.get(getattr(function, "__name__", ""))
+        if use is not None and arguments and _shares_memory(arguments[0], given):
+            return use if options.get("log_input", True) else Outputs("numbers", "linear")
+    return None
+
+
+def _shares_memory(argument: object, output: Tensor) -> bool:
+    return isinstance(argument, Tensor) and argument.untyped_storage().data_ptr() == output.untyped_storage().data_ptr()
 
 
 def weighs_classes(loss: Loss, output: Tensor, y: Tensor) -> bool:
@@ -52,6 +83,8 @@ def is_cross_entropy(loss: Loss, output: Tensor, y: Tensor, *, of_log_softmax: b
         return type(loss) is CrossEntropy
     if y.ndim != 1 or y.is_floating_point() or takes_whole_output(loss):
         return False
+    if (pytorch := find_pytorch_loss(loss)) is not None and pytorch.is_unreduced:
+        call = pytorch.module
     with _CallRecorder() as recorder:
         losses = call(output, y)
     if len(recorder.calls) != 1:

@@ -29,9 +29,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast, get_args
 import numpy as np
 
 from fedsim.core import FedsimError, TargetSpec
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
+    PluginConfig,
     PluginOption,
     build_invalid_plugin_error,
     build_plugin_config,
@@ -43,7 +45,8 @@ from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, OutputKind, TokenMaskingLoss
 from fedsim.task.losses.bce import Bce
 from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, is_positive, to_float_arrays
-from fedsim.task.pytorch_losses import MeanLoss, create_pytorch_loss, find_mean_loss, find_pytorch_class_name
+from fedsim.task.outputs import CARRIED, find_decided_outputs
+from fedsim.task.pytorch_losses import PytorchLoss, create_pytorch_loss, find_pytorch_class_name, find_pytorch_loss
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 from fedsim.task.whole_output import call_with_whole_output
 
@@ -87,15 +90,25 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
             return call(self)
         return create_pytorch_loss(plugin_ref.target, pytorch_name, self.options())
 
-    def read_mean_loss(self: Any) -> MeanLoss | None:
+    def read_pytorch_loss(self: Any) -> PytorchLoss | None:
         # The first batch reports a loss that cannot be created.
         with suppress(FedsimError):
-            return self.call if isinstance(self.call, MeanLoss) else None
+            return self.call if pytorch_name is not None and isinstance(self.call, PytorchLoss) else None
         return None
 
     def read_output_kind(self: Any) -> OutputKind:
-        mean = find_mean_loss(self)
-        return mean.output_kind if mean is not None and output_kind == "any" else cast("OutputKind", output_kind)
+        if output_kind != "any":
+            return cast("OutputKind", output_kind)
+        pytorch = find_pytorch_loss(self)
+        return vars(self).get("_stated_kind", "any") if pytorch is None else pytorch.output_kind
+
+    def mark_stored_run(self: Any) -> None:
+        if not get_behaviors().translates_unreduced_losses:
+            vars(self)["_keeps_reduction"] = True
+
+    def reduce_with_carried_facts(self: Any) -> tuple[Any, ...]:
+        function, arguments, state = PluginConfig.__reduce__(self)
+        return function, arguments, (state or {}) | {name: vars(self)[name] for name in CARRIED if name in vars(self)}
 
     def call_loss(self: Any, output: Tensor, y: Tensor) -> Any:
         result = self.call(output, y)
@@ -123,17 +136,14 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         "compute_per_example": compute_per_example,
         "call": _make_property_reporting_user_errors(create_loss, plugin_ref, "call"),
         "hash_internal_state": hash_internal_state,
-        "model_output_kind": output_kind,
+        "__post_init__": mark_stored_run,
+        "__reduce__": reduce_with_carried_facts,
+        "_pytorch_loss": property(read_pytorch_loss),
+        "model_output_kind": property(read_output_kind),
         "couples_examples": couples_examples,
         "_takes_whole_output": takes_whole_output,
-        "default_metric_names": _DEFAULT_METRICS.get(output_kind, ()),
+        "default_metric_names": property(lambda self: _DEFAULT_METRICS.get(self.model_output_kind, ())),
     }
-    if pytorch_name is not None:
-        methods |= {
-            "_mean_loss": property(read_mean_loss),
-            "model_output_kind": property(read_output_kind),
-            "default_metric_names": property(lambda self: _DEFAULT_METRICS.get(self.model_output_kind, ())),
-        }
     return build_plugin_config(
         extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods, later_members=own_options
     )
@@ -155,20 +165,37 @@ class CustomLoss(TokenMaskingLoss):
         """
         if self.model_output_kind == "risk":
             return 1
-        has_elements = bool(targets.shape) or find_mean_loss(self) is not None
+        outputs = find_decided_outputs(self)
+        if outputs is not None and outputs.meaning == "labels" and not targets.shape:
+            return 1
+        has_elements = bool(targets.shape) or find_pytorch_loss(self) is not None
         if self.model_output_kind == "yes or no" and has_elements and targets.num_classes <= 2:
             return targets.size
         return choose_default_loss(targets).count_output_units(targets)
 
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return an error message if one of PyTorch's losses cannot read the targets. Other losses are trusted."""
-        mean = find_mean_loss(self)
-        if mean is not None and targets.has_masked_targets:
+        pytorch = find_pytorch_loss(self)
+        if pytorch is not None and targets.has_masked_targets:
             advice = "use a cross-entropy, or bce without `weight`"
-            return f"{mean.name} cannot leave out the ignored targets of these data; {advice}"
-        if mean is not None and mean.output_kind == "yes or no":
+            return f"{pytorch.name} cannot leave out the ignored targets of these data; {advice}"
+        if pytorch is not None and pytorch.output_kind == "yes or no":
             return Bce().find_target_mismatch(targets)
         return None
+
+    @property
+    def supports_fisher_information(self) -> bool:
+        """Whether this is one of PyTorch's losses with the likelihood of a built-in one."""
+        pytorch = find_pytorch_loss(self)
+        return pytorch is not None and pytorch.find_likelihood() is not None
+
+    def compute_fisher_scores(self, output: Tensor) -> Tensor | None:
+        """Return the scores of that built-in loss."""
+        pytorch = find_pytorch_loss(self)
+        if pytorch is None or (likelihood := pytorch.find_likelihood()) is None:
+            return None
+        loss, outputs = likelihood
+        return loss.compute_fisher_scores(outputs.to_logits(output.movedim(min(1, output.ndim - 1), -1)))
 
     def reshape_for_metrics(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Reshape a batch for the metrics: flatten token sequences, and give real-valued outputs the targets' shape."""
@@ -325,9 +352,7 @@ def _require_one_value_per_example(plugin_ref: PluginRef, result: Any, count: in
     if not isinstance(result, torch.Tensor) or result.shape != (count,):
         got = f"a tensor of shape {tuple(result.shape)}" if isinstance(result, torch.Tensor) else type(result).__name__
         text = f"must return one value per example, shape ({count},); got {got}"
-        if find_pytorch_class_name(plugin_ref.target) is not None:
-            text += "; with one of PyTorch's losses, use `reduction: mean`"
-        elif getattr(result, "shape", None) == ():
+        if getattr(result, "shape", None) == ():
             text += "; do not reduce over the batch. A loss that compares examples needs `couples_examples = True`"
         raise PluginError(f"{plugin_ref.text}: {plugin_ref.location}: {text}")
     return result

@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING
 
 from fedsim.core import TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.core.outputs import Outputs
 from fedsim.task.default_loss import find_channel_axis
 from fedsim.task.loss import Loss, OutputKind
 from fedsim.task.losses.dice import DiceLoss
 from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.overlap import OverlapMetric
-from fedsim.task.pytorch_losses import find_mean_loss
+from fedsim.task.outputs import get_outputs
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise, flatten_channels, flatten_class_scores
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
 
@@ -32,6 +33,11 @@ class Scorer:
     class_axis: ClassAxis | None = None
 
     @cached_property
+    def outputs(self) -> Outputs:
+        """What the outputs stand for."""
+        return get_outputs(self.loss, self.targets)
+
+    @cached_property
     def reads_masks(self) -> bool:
         """Whether the targets can be segmentation masks."""
         if isinstance(self.loss, DiceLoss | PixelCrossEntropy):
@@ -40,6 +46,8 @@ class Scorer:
 
     def find_output_kinds(self, output: Tensor, y: Tensor) -> set[OutputKind]:
         """Return what the outputs can mean, judging by the loss or else by their shape."""
+        if self.outputs.meaning == "distribution" and output.shape == y.shape:
+            return {"classes", "numbers"}
         if not self.loss.is_custom and not self.reads_masks:
             return {self.loss.model_output_kind}
         if fits_elementwise(output.shape, y.shape):
@@ -59,20 +67,28 @@ class Scorer:
 
     def measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
         """Return each metric's statistics of one batch."""
-        mean = find_mean_loss(self.loss)
-        if mean is not None and mean.name == "BCELoss":
-            # The model returns probabilities, and the built-in metrics read logits.
-            logits = output.logit(1e-7)
-            return [self._measure([metric], logits if is_built_in(metric) else output, y)[0] for metric in metrics]
-        return self._measure(metrics, output, y)
+        return [metric.measure(*self.arrange(metric, output, y)) for metric in metrics]
 
-    def _measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
+    def arrange(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Return what a metric measures: logits or predictions if it is built in, and otherwise the raw outputs."""
+        if is_built_in(metric):
+            if self.outputs.meaning == "distribution":
+                return self._arrange_distributions(metric, output, y)
+            output = self.outputs.to_prediction(output) if _reads_numbers(metric) else self.outputs.to_logits(output)
         if self.reads_masks:
-            return [metric.measure(*self._arrange_masks(metric, output, y)) for metric in metrics]
-        if not metrics:
-            return []
-        inputs = self.loss.reshape_for_metrics(self._put_classes_last(output), y)
-        return [metric.measure(*self._hide_unknown(metric, *inputs)) for metric in metrics]
+            return self._arrange_masks(metric, output, y)
+        return self._hide_unknown(metric, *self.loss.reshape_for_metrics(self._put_classes_last(output), y))
+
+    def _arrange_distributions(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        """A metric of classes takes the target's most probable class for the right one."""
+        scores = output.reshape(y.shape).movedim(self.class_axis or 1, -1)
+        wanted = y.movedim(self.class_axis or 1, -1)
+        if _reads_numbers(metric):
+            return self.outputs.to_prediction(scores), wanted
+        logits = self.outputs.to_logits(scores)
+        if isinstance(metric, OverlapMetric):
+            return logits.movedim(-1, 1), wanted.argmax(-1)
+        return logits.flatten(0, -2), wanted.argmax(-1).flatten()
 
     def _put_classes_last(self, output: Tensor) -> Tensor:
         """Transpose logits (batch, classes, time) of a custom loss. A built-in loss does that itself."""
@@ -105,6 +121,10 @@ class Scorer:
         known = y != IGNORE_INDEX
         shape = (-1, *[1] * (y.ndim - 1))
         return output[known].view(shape), y[known].view(shape)
+
+
+def _reads_numbers(metric: TaskMetric) -> bool:
+    return "numbers" in metric.supported_output_kinds
 
 
 def is_built_in(metric: TaskMetric) -> bool:

@@ -11,7 +11,7 @@ from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.reading.targets import map_targets, mask_ignored_targets
 from fedsim.task import Loss
-from fedsim.task.pytorch_losses import find_mean_loss
+from fedsim.task.pytorch_losses import find_pytorch_loss
 
 _COUNTED_LABELS = 1 << 22
 """So many labels are read at once. Masks may be on disk."""
@@ -19,19 +19,18 @@ _COUNTED_LABELS = 1 << 22
 
 def find_ignore_index(loss: Loss | None) -> int | None:
     """Return the label other than -100 that one of PyTorch's losses ignores."""
-    mean = find_mean_loss(loss)
-    ignored = IGNORE_INDEX if mean is None else getattr(mean.module, "ignore_index", IGNORE_INDEX)
-    return None if ignored == IGNORE_INDEX else ignored
+    pytorch = find_pytorch_loss(loss)
+    return None if pytorch is None else pytorch.ignore_index
 
 
 def mask_label_ignored_by_loss(data: Partitioned, loss: Loss | None) -> Partitioned:
     """Replace that label with -100. As in PyTorch, the classes after it keep their outputs and their weights."""
     ignored = find_ignore_index(loss)
-    mean = find_mean_loss(loss)
-    if ignored is None or mean is None:
+    pytorch = find_pytorch_loss(loss)
+    if ignored is None or pytorch is None:
         return data
     are_indices = data.values is None or np.array_equal(data.values, np.arange(data.num_classes))
-    has_weight = mean.module.weight is not None and ignored < len(mean.module.weight)
+    has_weight = pytorch.module.weight is not None and ignored < len(pytorch.module.weight)
     keeps_output = ignored < data.num_classes - 1 or (ignored < data.num_classes and has_weight)
     if ignored < 0 or not are_indices or not keeps_output or data.clean_y is not None:
         return mask_ignored_targets(data, ignored)

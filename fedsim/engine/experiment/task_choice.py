@@ -20,6 +20,7 @@ from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.core.model_input_fields import ATTENTION_MASK, find_input_fields
+from fedsim.core.outputs import Outputs
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned
 from fedsim.data.reading.target_doubts import (
@@ -45,6 +46,7 @@ from fedsim.engine.experiment.loss_options import (
     find_ignore_index,
     mask_label_ignored_by_loss,
 )
+from fedsim.engine.experiment.model_outputs import OutputTrial, read_as_earlier_releases
 from fedsim.engine.experiment.target_maps import keep_targets_in_place
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
@@ -57,6 +59,7 @@ from fedsim.scenario import Scenario
 from fedsim.task import LearningTask, Loss, choose_default_loss
 from fedsim.task.class_options import ClassOptions, read_class_options
 from fedsim.task.default_loss import adapt_loss
+from fedsim.task.last_layer import adds_up_to_one
 from fedsim.task.loss_detection import weighs_classes
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -66,7 +69,8 @@ from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metrics import find_builtin_metric
 from fedsim.task.output_check import TaskMismatchError, describe_shapes
-from fedsim.task.pytorch_losses import find_mean_loss, translate_loss
+from fedsim.task.outputs import attach, get_outputs
+from fedsim.task.pytorch_losses import find_pytorch_loss, translate_loss
 from fedsim.task.scoring import Scorer
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise
 from fedsim.task.whole_output import takes_whole_output
@@ -156,7 +160,11 @@ class TaskChoice:
         self._outputs: dict[int, Tensor | None] = {}
         self._notes: list[tuple[str, str]] = []
         self._finds_class_axis = get_behaviors().finds_class_axis_of_sequences
-        if self._given.loss is not None and find_mean_loss(self._given.loss) is not None:
+        self._reads_scale = get_behaviors().reads_output_scale
+        self.trial = OutputTrial(
+            self.scenario.model, self.data, lambda: self.trial_batch, self.run_model, self.build_module
+        )
+        if self._given.loss is not None and find_pytorch_loss(self._given.loss) is not None:
             output = self.run_model(TokenCrossEntropy()) if self._targets.kind == "binary labels" else None
             has_class_axis = output is not None and output.ndim == len(self._targets.shape) + 2
             loss = translate_loss(self._given.loss, self._targets, has_class_axis=has_class_axis)
@@ -246,8 +254,21 @@ class TaskChoice:
 
     @cached_property
     def loss(self) -> Loss:
-        """The given or guessed loss, in the form that fits the targets and the model."""
+        """The given or guessed loss, in the form that fits the targets and the model. It carries the `Outputs`."""
+        loss = self._fitted_loss
+        outputs = self.outputs if self._reads_scale else read_as_earlier_releases(loss, self.outputs)
+        return attach(loss, _outputs=outputs)
+
+    @cached_property
+    def outputs(self) -> Outputs:
+        """What the model's outputs stand for, also if a stored run goes on reading them otherwise."""
+        return self.trial.decide(self._fitted_loss, self._given)
+
+    @cached_property
+    def _fitted_loss(self) -> Loss:
         loss = self._adapt_loss()
+        if self._reads_scale:
+            loss = self.trial.choose_width(loss)
         if not isinstance(loss, ClassOptions) or loss.class_weights != "balanced" or self._targets.is_regression:
             return loss
         count = self._targets.num_classes
@@ -315,17 +336,33 @@ class TaskChoice:
         """The task without unset keys. Raises ScenarioError if a setting does not fit the targets."""
         self._check_keys()
         task = replace(self._given, loss=self.loss, class_axis=self._class_axis)
+        if self._meaning == "distribution":
+            task = self._complete_for_distributions(task)
         if self.loss.is_custom and task.metrics is None and (output := self.run_model(self.loss)) is not None:
             task = replace(task, metrics=tuple(map(find_builtin_metric, self._choose_default_metrics(output))))
         with self.explaining_guess(ScenarioError):
             return task.fill_defaults(self._targets)
+
+    @property
+    def _meaning(self) -> str:
+        return get_outputs(self.loss, self._targets).meaning
+
+    def _complete_for_distributions(self, task: LearningTask) -> LearningTask:
+        if task.metrics is None:
+            errors = choose_default_loss(self._targets).default_metric_names if self._targets.is_regression else ()
+            task = replace(task, metrics=tuple(map(find_builtin_metric, ("accuracy", *errors))))
+        if task.class_axis is None and len(self._targets.shape) > 1:
+            y = self.trial.sampled_targets
+            task = replace(task, class_axis=-1 if adds_up_to_one(y) and not adds_up_to_one(y, (1,)) else 1)
+        return task
 
     def _choose_default_metrics(self, output: Tensor) -> tuple[str, ...]:
         if not get_behaviors().fits_metrics_to_output:
             # A stored run keeps its columns, which followed from the targets alone.
             return choose_default_loss(replace(self._targets, input_shape=())).default_metric_names
         y = self.trial_batch[1]
-        names = self.loss.default_metric_names or self._match_loss(output).default_metric_names
+        like = Bce() if self._meaning == "labels" else self._match_loss(output)
+        names = self.loss.default_metric_names or like.default_metric_names
         unfit = [name for name in names if not self._scorer.fits(find_builtin_metric(name), output, y)]
         if unfit:
             text = f"left out {', '.join(unfit)}, which cannot compare {describe_shapes(output, y)}"
@@ -416,19 +453,21 @@ class TaskChoice:
 
     def _name_task(self) -> str:
         targets = self._targets
-        kind = self.loss.model_output_kind
-        if kind == "risk" or any(metric.supported_output_kinds == ("risk",) for metric in self.task.metrics or ()):
+        if self._meaning == "risk" or any(
+            metric.supported_output_kinds == ("risk",) for metric in self.task.metrics or ()
+        ):
             return "survival"
         if self._notes:
             return "custom"
-        if targets.is_regression and kind in ("numbers", "any"):
+        if self._meaning == "distribution":
+            return "classification with class probabilities as targets"
+        if targets.is_regression and self._meaning == "numbers":
             return "regression"
         if self._scorer.reads_masks:
             return "segmentation"
         if not targets.shape:
             return "classification"
-        is_binary = kind == "yes or no" or (kind == "any" and targets.kind == "binary labels")
-        return "multi-label classification" if is_binary else "token prediction"
+        return "multi-label classification" if self._meaning == "labels" else "token prediction"
 
     def find_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, warning) for each doubtful reading."""
@@ -468,6 +507,8 @@ class TaskChoice:
 
     def _weighs_each_example(self) -> bool:
         loss = self.loss
+        if read_class_options(loss).get("_divides_by_count"):
+            return True
         if not loss.is_custom or loss.couples_examples or self._targets.is_regression:
             return False
         y = self.trial_batch[1]

@@ -35,12 +35,13 @@ log = logging.getLogger("fedsim")
 
 @dataclass(frozen=True)
 class TrainedModel:
-    """A stored run's model without its weights."""
+    """A stored run's model without its weights. `objects` are those that the caller has passed."""
 
     folder: Path
     metadata: RunMetadata
     config: Model
     record: Mapping[str, Any]
+    objects: Mapping[str, Any]
 
     @classmethod
     def read(cls, folder: Path, objects: Mapping[str, Any], loaded: PluginConfig | None) -> TrainedModel:
@@ -53,7 +54,7 @@ class TrainedModel:
         record = read_preprocessing(folder)
         with loading_saved_scenario(first_format=metadata.first_format):
             if "model" in record:
-                return cls(folder, metadata, load_model_config(folder, metadata, objects, loaded), record)
+                return cls(folder, metadata, load_model_config(folder, metadata, objects, loaded), record, objects)
             with use_python_objects_as_plugins([*objects.items()]):
                 run = read_previous_run(folder)
                 reject_changed_overrides_on_resume(folder, run.scenario, [*objects.items()])
@@ -64,7 +65,7 @@ class TrainedModel:
             )
             with torch.enable_grad():
                 experiment = build_experiment(scenario, None, run.inputs)
-            return cls(folder, metadata, experiment.scenario.model, build_record(experiment))
+            return cls(folder, metadata, experiment.scenario.model, build_record(experiment), objects)
 
     def find_client(self, client: int | str | None) -> int | None:
         """Return a client's position. A text is a name, or a position if no name is a number."""

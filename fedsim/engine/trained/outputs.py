@@ -8,9 +8,11 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+import torch
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.outputs import Outputs
 
 USE_MODULE = "call the module that `run.load_model()` returns, with inputs that are prepared as the run's were"
 
@@ -25,23 +27,31 @@ def check_task(record: Mapping[str, Any]) -> None:
         raise ScenarioError(f"predict covers classification and regression, but not {task}; {USE_MODULE}")
 
 
-def decode_outputs(outputs: Vector, record: Mapping[str, Any], owners: Ids | None = None) -> pd.DataFrame:
+def decode_outputs(
+    values: Vector, outputs: Outputs, record: Mapping[str, Any], owners: Ids | None = None
+) -> pd.DataFrame:
     """Return a row for each example's flat outputs. `owners` select the clients' own scales of the label."""
     model = record["model"]
+    raw = torch.from_numpy(values)
     if model["num_classes"] and not model["target_shape"]:
-        return _decode_classes(outputs, record["classes"])
-    _require_width(outputs, prod(model["target_shape"]))
-    names = record["label"] if isinstance(record["label"], list | tuple) else range(outputs.shape[1])
-    suffixes = [f"_{name}" for name in names] if outputs.shape[1] > 1 else [""]
-    columns: dict[str, Any] = {"prediction": outputs}
-    if model["num_classes"] or model["output_kind"] == "yes or no":
-        columns = {"prediction": (outputs > 0).astype(np.int64), "probability": np.exp(-np.logaddexp(0, -outputs))}
-    elif scale := record.get("label_scale"):
-        mean, std = np.array([scale["mean"], scale["std"]])
-        clients = owners if mean.ndim == 2 else ...
-        columns = {"prediction": outputs * std[clients] + mean[clients]}
+        return _decode_classes(outputs.to_logits(raw).numpy(), record["classes"])
+    _require_width(values, prod(model["target_shape"]))
+    names = record["label"] if isinstance(record["label"], list | tuple) else range(values.shape[1])
+    if outputs.meaning == "distribution":
+        return _decode_classes(outputs.to_logits(raw).numpy(), list(names))
+    suffixes = [f"_{name}" for name in names] if values.shape[1] > 1 else [""]
+    columns: dict[str, Any]
+    if outputs.meaning == "labels":
+        logits = outputs.to_logits(raw).numpy()
+        columns = {"prediction": (logits > 0).astype(np.int64), "probability": np.exp(-np.logaddexp(0, -logits))}
+    else:
+        columns = {"prediction": outputs.to_prediction(raw).numpy()}
+        if scale := record.get("label_scale"):
+            mean, std = np.array([scale["mean"], scale["std"]])
+            clients = owners if mean.ndim == 2 else ...
+            columns["prediction"] = columns["prediction"] * std[clients] + mean[clients]
     return pd.DataFrame(
-        {name + suffix: values[:, k] for name, values in columns.items() for k, suffix in enumerate(suffixes)}
+        {name + suffix: column[:, k] for name, column in columns.items() for k, suffix in enumerate(suffixes)}
     )
 
 

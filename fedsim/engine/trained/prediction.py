@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -14,7 +16,8 @@ import pandas as pd
 import torch
 
 from fedsim.core import ScenarioError
-from fedsim.core.contracts import Vector
+from fedsim.core.contracts import Ids, Vector
+from fedsim.core.outputs import Outputs
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import get_catalog
 from fedsim.data.fetched.heart_disease import HeartDisease
@@ -24,6 +27,7 @@ from fedsim.data.new_data.table import encode_table
 from fedsim.data.reading.arrays import Array
 from fedsim.data.reading.table_folder import FILE_COLUMN
 from fedsim.data.reading.table_options import TableOptions
+from fedsim.engine.trained.earlier_outputs import recover_outputs
 from fedsim.engine.trained.model import TrainedModel
 from fedsim.engine.trained.outputs import USE_MODULE, check_task, decode_outputs
 from fedsim.models.huggingface import HuggingFace
@@ -52,8 +56,8 @@ def predict(
     is_table_file = isinstance(data, str | os.PathLike) and Path(data).suffix.lower() not in ARRAY_SUFFIXES
     if record["features"] and (is_table_file or isinstance(data, pd.DataFrame)):
         table = encode_table(data, _load_table_options(settings, record, reading), record, client)
-        outputs = _apply(module, (table.x[first : first + size] for first in range(0, len(table.x), size)))
-        result = decode_outputs(outputs, record, table.owners).set_axis(table.positions)
+        batches = (table.x[first : first + size] for first in range(0, len(table.x), size))
+        result = _predict_batches(model, module, batches, table.owners).set_axis(table.positions)
         if len(result) < len(table.frame):
             # Empty cells would turn the class 1 into 1.0.
             result = result.astype(dict.fromkeys(result.select_dtypes("integer"), "Int64"))
@@ -64,7 +68,24 @@ def predict(
         raise ScenarioError(f"data: the run read a table, so give a table's file or a pandas frame with {columns}")
     if reading:
         raise ScenarioError(f"{', '.join(reading)}: applies only to tables; leave it out")
-    return decode_outputs(_apply(module, scale_in_batches(read_inputs(data, record), record, size)), record)
+    return _predict_batches(model, module, iter(scale_in_batches(read_inputs(data, record), record, size)))
+
+
+def _predict_batches(
+    model: TrainedModel, module: torch.nn.Module, batches: Iterator[Array], owners: Ids | None = None
+) -> pd.DataFrame:
+    first = next(batches)
+    values = _apply(module, chain([first], batches))
+    shapes = model.record["model"]
+    if "scale" in shapes:
+        outputs = Outputs(shapes["meaning"], shapes["scale"])
+    else:
+        output = torch.from_numpy(values[:2])
+        # Autograd's graph shows the last layer, but some models run only without it.
+        with suppress(Exception), torch.enable_grad(), random_generators.restoring_generators(torch.device("cpu")):
+            output = module(torch.tensor(np.ascontiguousarray(first[:2])))
+        outputs = recover_outputs(model.metadata.scenario.get("task"), shapes, model.objects, output)
+    return decode_outputs(values, outputs, model.record, owners)
 
 
 def _check_inputs(model: TrainedModel) -> None:

@@ -17,6 +17,7 @@ from fedsim.data.reading.table_encoding import ColumnEncoding, EncodedTable
 from fedsim.engine.experiment import Experiment
 from fedsim.models.recurrent_network import RecurrentNetwork
 from fedsim.task import choose_default_loss
+from fedsim.task.outputs import get_outputs
 
 
 def build_record(experiment: Experiment) -> dict[str, Any]:
@@ -34,6 +35,7 @@ def build_record(experiment: Experiment) -> dict[str, Any]:
         "num_classes": int(targets.num_classes),
         "outputs": int(loss.count_output_units(targets)),
         "output_kind": loss.model_output_kind,
+        **asdict(experiment.task_choice.outputs if experiment.task else get_outputs(loss, targets)),
         "tokens": targets.has_integer_inputs,
         "fields": fields and asdict(fields),
         "sequence": form and asdict(form),
