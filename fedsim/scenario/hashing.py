@@ -131,8 +131,10 @@ def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInputFil
     plain = serialize_config_value(scenario, later=False)
     # Null sections are left out, so that a new section changes no stored hash.
     mapping = {key: value for key, value in plain.items() if key not in NOT_HASHED and value is not None}
-    loss = mapping.pop("task", {}).get("loss")  # Metrics do not affect training.
-    mapping |= {} if loss is None else {"task": {"loss": loss}}
+    task = mapping.pop("task", {})
+    # Metrics do not affect training.
+    trained = {key: task[key] for key in ("loss", "output_scale") if task.get(key) is not None}
+    mapping |= {"task": trained} if "loss" in trained else {}
     files = hash_input_files(scenario) if inputs is None else inputs
     observers = ("task", "metrics"), ("evaluate", "hooks")
     replace_paths_with_hashes(mapping, [item for item in files if item.key[:2] not in observers])

@@ -10,11 +10,13 @@ from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import raise_first_problem
+from fedsim.core.outputs import Scale
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.task import losses, metrics, plugin
 from fedsim.task.default_loss import adapt_loss, choose_default_loss
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
+from fedsim.task.outputs import attach, explain_wrong_scale, find_decided_outputs
 from fedsim.task.shapes import ClassAxis
 
 AnyLoss = Annotated[Loss, OneOf("kind", losses.get_catalog, plugin.LOSS_EXTENSION_POINT)]
@@ -73,8 +75,16 @@ class LearningTask:
     dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is accuracy, or else the
     first metric in the alphabet.
     """
+    output_scale: Scale | None = field(default=None, metadata=ADDED_LATER)
+    """How a loss of your own reads the model's outputs: as `logits`, `probabilities` or `log_probabilities` of classes
+    or labels, or as numbers (`linear`) or their logarithms (`log`). The built-in metrics, `predict` and local
+    objectives follow it. By default, the PyTorch functions that the loss calls and the model's last layer decide.
+    """
 
     def __post_init__(self) -> None:
+        if self.output_scale in ("log", "linear") and self.loss is not None and self.loss.model_output_kind == "any":
+            # Whole numbers, such as counts, must then reach the loss unchanged.
+            object.__setattr__(self, "loss", attach(self.loss, _stated_kind="numbers"))
         # The checks of a scenario and public functions look metrics up by name.
         metrics.configured_metrics.update(zip(self.metric_names, self.metrics or (), strict=True))
 
@@ -91,6 +101,8 @@ class LearningTask:
         if self.ignore_index is not None and self.loss and self.loss.model_output_kind in ("numbers", "risk"):
             task = _TASK_NAMES[self.loss.model_output_kind]
             yield "ignore_index", f"applies to labels, but {self.loss.kind} is a loss for {task}; remove this key"
+        if self.loss is not None and (text := explain_wrong_scale(self.loss, self.output_scale)):
+            yield "output_scale", text
         yield from _find_score_problems(self)
         yield from self._find_metrics_unsuited_to_loss()
 
@@ -118,6 +130,10 @@ class LearningTask:
         ScenarioError : the loss or a metric does not fit the targets.
         """
         loss = adapt_loss(self.loss or choose_default_loss(targets), targets, self.class_axis)
+        if self.loss is not None and loss is not self.loss and (outputs := find_decided_outputs(self.loss)):
+            loss = attach(loss, _outputs=outputs)
+        if text := explain_wrong_scale(loss, self.output_scale):
+            raise ScenarioError(f"task.output_scale: {text}")
         mismatch = loss.find_target_mismatch(targets)
         if mismatch is not None:
             raise ScenarioError(f"task.loss: {mismatch}")

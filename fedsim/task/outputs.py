@@ -22,6 +22,10 @@ _MEANINGS: dict[OutputKind, Meaning] = {
     "numbers": "numbers",
     "risk": "risk",
 }
+_PYTORCH_LOSSES: dict[Scale | None, str] = {
+    "probabilities": "torch.nn:BCELoss for binary labels",
+    "log_probabilities": "torch.nn:NLLLoss",
+}
 
 
 def get_outputs(loss: Loss, targets: TargetSpec) -> Outputs:
@@ -61,6 +65,26 @@ def find_declared_scale(loss: Loss) -> Scale | None:
     if read_class_options(loss).get("reads_log_probabilities"):
         return "log_probabilities"
     return get_default_scale(_MEANINGS[loss.model_output_kind])
+
+
+def explain_wrong_scale(loss: Loss, stated: Scale | None) -> str | None:
+    """Return why `task.output_scale` cannot hold for a loss, or None."""
+    declared = find_declared_scale(loss)
+    if stated in (None, declared):
+        return None
+    if declared is not None:
+        advice = "remove this key, which is for a loss of your own"
+        if loss.model_output_kind != "numbers" and stated in _PYTORCH_LOSSES:
+            advice += f", or use {_PYTORCH_LOSSES[stated]}"
+        return f"is {stated}, but the outputs' scale under {loss.kind} is {declared}; {advice}"
+    if loss.model_output_kind == "any" or _is_for_numbers(stated) == (loss.model_output_kind in ("numbers", "risk")):
+        return None
+    scales = "logits, probabilities or log_probabilities" if _is_for_numbers(stated) else "linear or log"
+    return f"is {stated}, but {loss.kind} has model_output_kind = {loss.model_output_kind!r}; write {scales}"
+
+
+def _is_for_numbers(scale: Scale | None) -> bool:
+    return scale in ("log", "linear")
 
 
 def get_default_scale(meaning: Meaning) -> Scale:

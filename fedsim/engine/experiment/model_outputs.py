@@ -69,7 +69,7 @@ class OutputTrial:
         declared = read_declared_outputs(loss, self._targets)
         if find_declared_scale(loss) is not None and not isinstance(loss, DiceLoss):
             return declared
-        stated = getattr(task, "output_scale", None)
+        stated = task.output_scale
         output = self.run_model(loss)
         y = self.read_batch()[1]
         if output is None and isinstance(self.model, HuggingFace) and self.model.head != "causal_lm":

@@ -160,7 +160,7 @@ class TaskChoice:
         self._outputs: dict[int, Tensor | None] = {}
         self._notes: list[tuple[str, str]] = []
         self._finds_class_axis = get_behaviors().finds_class_axis_of_sequences
-        self._reads_scale = get_behaviors().reads_output_scale
+        self._reads_scale = get_behaviors().reads_output_scale or self._given.output_scale is not None
         self.trial = OutputTrial(
             self.scenario.model, self.data, lambda: self.trial_batch, self.run_model, self.build_module
         )
