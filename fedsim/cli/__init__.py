@@ -19,6 +19,7 @@ import click
 from fedsim.cli import completion
 from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import CapacityError, DiskError, FedsimError
+from fedsim.system.owned_files import reporting_outputs_last
 from fedsim.system.signals import Stopped, get_stop_signals
 from fedsim.system.terminal import ControlCharacterEscapingStream
 
@@ -140,7 +141,7 @@ def _run_command(args: Sequence[str] | None) -> int:
     if exit_code is not None:
         return exit_code
     try:
-        with get_stop_signals().install_handlers():
+        with get_stop_signals().install_handlers(), reporting_outputs_last():
             with _commands.make_context("fedsim", list(sys.argv[1:] if args is None else args)) as context:
                 _commands.invoke(context)
             sys.stdout.flush()  # Flush inside `try`, so that a broken pipe is handled below.

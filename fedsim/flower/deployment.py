@@ -50,7 +50,7 @@ from fedsim.scenario.plugins import find_plugins
 from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import ServerState
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
-from fedsim.system.owned_files import write_outputs
+from fedsim.system.owned_files import place_outputs
 
 DEPLOYMENT_FORMAT = VersionedFormat("deployment")
 SETTINGS_FILE = DEPLOYMENT_FILE
@@ -289,10 +289,10 @@ class Deployment:
         if "server" in sections:
             replay["server"] = sections["server"]
         text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in replay.items())
+        header = "# Extend this file with the data, model and client.\n"
         # One warning is enough if the user has edited the file.
-        if self._owns_replay:
-            header = "# Extend this file with the data, model and client.\n"
-            self._owns_replay = bool(write_outputs(self.path, {REPLAY_FILE: header + text}))
+        places = place_outputs(self.path, {REPLAY_FILE: header + text}, warns=self._owns_replay)
+        self._owns_replay = places[REPLAY_FILE] == REPLAY_FILE
 
 
 def _read_arrays(file: Path) -> Arrays:

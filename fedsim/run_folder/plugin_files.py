@@ -15,7 +15,7 @@ from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.system.files import atomic_write, reporting_disk_errors
-from fedsim.system.owned_files import write_outputs
+from fedsim.system.owned_files import place_outputs, write_outputs
 
 log = logging.getLogger("fedsim")
 
@@ -60,5 +60,6 @@ def save_plugin_traceback(folder: RunFolder, error: FedsimError, destination: Pa
     """
     if not error.details or not folder.holds_lock():
         return
-    if write_outputs(folder.path, {ERROR_LOG: hide_passwords(error.details).encode("utf-8", "replace")}):
-        error.args = (f"{error}; the traceback is in {(destination or folder.path) / ERROR_LOG}",)
+    traceback = hide_passwords(error.details).encode("utf-8", "replace")
+    name = place_outputs(folder.path, {ERROR_LOG: traceback}, warns=False)[ERROR_LOG]
+    error.args = (f"{error}; the traceback is in {(destination or folder.path) / name}",)

@@ -1,6 +1,5 @@
 """Earlier releases recorded no owner. Their files are recognized by content, and a user's are not."""
 
-import os
 import re
 from pathlib import Path
 
@@ -30,21 +29,20 @@ def test_all_that_a_release_wrote_is_fedsims(release, unpack):
     assert [run for run in runs if find_user_files(run) or not was_begun_by_fedsim(run)] == []
 
 
-def test_an_edited_or_foreign_table_in_an_old_study_is_kept(unpack):
+def test_an_old_study_renews_its_edited_tables_and_keeps_a_foreign_one(unpack):
     study = unpack("0.10") / "finished/pattern"
     (study / "target.csv").write_text("method,rounds\nmine,3\n")
     (study / "table.tex").write_text((study / "table.tex").read_text() + "\\caption{Mine}\n")
-    later = (study / "comparison.json").stat().st_mtime + 3600
-    os.utime(study / "table.md", (later, later))
     names = ["comparison.json", "table.md", "table.tex", "target.csv", "table.csv"]
-    assert [name for name in names if write_outputs(study, {name: "new"})] == ["comparison.json", "table.csv"]
+    assert [name for name in names if not write_outputs(study, {name: "new"})] == ["target.csv"]
+    assert (study / "table.tex.kept-1").read_text().endswith("{Mine}\n")
+    assert (study / "target.csv").read_text() == "method,rounds\nmine,3\n"
 
 
 @pytest.mark.parametrize("is_users", [False, True])
 def test_a_users_own_plot_is_told_from_fedsims(is_users, unpack):
     study = unpack("0.10") / "finished/pattern"
     names = ["target.png", "comparison.pdf", "curves.svg", "target.html"]
-    time = (study / "comparison.json").stat().st_mtime
     for path in (study / name for name in names):
         if path.suffix == ".html":
             path.write_text("<!doctype html><html></html>" if is_users else page("a", []))
@@ -52,7 +50,6 @@ def test_a_users_own_plot_is_told_from_fedsims(is_users, unpack):
             Figure((1, 1)).savefig(path, dpi=130)
         else:
             path.write_bytes(save_figure(Figure((1, 1)), path.suffix[1:]))
-        os.utime(path, (time, time))
     write_outputs(study, dict.fromkeys(names))
     assert [(study / name).exists() for name in names] == [is_users] * 4
 

@@ -17,6 +17,7 @@ from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.run_folder.discovery import is_run_folder
 from fedsim.run_folder.transfer import read_for_worker, write_from_worker
 from fedsim.run_folder.user_files import find_user_files
+from fedsim.system.output_signatures import looks_like_output
 from fedsim.system.owned_files import RECORD_FILE, list_outputs, write_outputs
 from tests.compat.write_files import deploy_rule
 
@@ -162,6 +163,9 @@ def test_a_users_file_stays_whole_under_any_name_of_an_output(name, project, tmp
     in_runs = {path for path in names if any(map(is_run_folder, path.parents))}
     needed = {path for path in names - in_runs if path.name.startswith(".") or path.suffix in (".db", ".jsonl", ".npz")}
     results = names - in_runs - needed
+    # Even without its record, a folder's outputs are renewed. The pictures are not drawn here.
+    texts = [path for path in results if path.suffix not in (".png", ".pdf", ".svg") and not name.startswith("new")]
+    assert [path for path in texts if not looks_like_output(path.name, path.read_bytes())] == []
     # A call may refuse to start, so a name that it needs would hide what it does with the others.
     one_of_each_kind = {path.suffix.replace(".json", path.name): path for path in sorted(needed, reverse=True)}.values()
     visible = {path for path in in_runs if not path.name.startswith(".")}
@@ -177,8 +181,9 @@ def test_a_users_file_stays_whole_under_any_name_of_an_output(name, project, tmp
         assert not [path for path in paths if not are_whole([path])]
         if paths == results and not name.startswith("new"):
             assert code == 0
-            # The caption of a figure that is not written is not touched either.
-            assert all(path.name in caplog.text for path in paths if not path.name.endswith(".caption.txt"))
+            said = caplog.text if name in FUNCTIONS else caplog.messages[-1]
+            assert all(path.name in said for path in paths)
+            assert all(path.with_stem(f"{path.stem}.fedsim").is_file() for path in paths)
 
 
 @pytest.mark.parametrize("words", ["compare s.yaml --strategies fedavg --seeds 1", "sweep grid.yaml"])
@@ -196,17 +201,47 @@ def test_a_repeated_study_removes_only_its_own_files_about_a_target(words, proje
         assert are_whole(files)
 
 
-def test_an_edited_file_becomes_the_users_until_it_is_deleted(caplog):
+def test_an_edited_file_is_set_aside_and_earlier_copies_stay(caplog):
     here = Path()
     assert write_outputs(here, {"a.tex": "1", "b.tex": "1"}) == ["a.tex", "b.tex"]
-    edited = put("a.tex")
-    assert write_outputs(here, {"a.tex": "2", "b.tex": "2"}) == list_outputs(here, ["a.tex", "b.tex"]) == ["b.tex"]
-    assert are_whole(edited)
-    assert "a.tex" in caplog.text
-    edited[0].unlink()
-    assert write_outputs(here, {"a.tex": "3", "b.tex": None}) == ["a.tex"]
-    write_outputs(here, {"a.tex": None})
-    assert os.listdir() == []
+    for edit in ("first", "second", "first"):
+        Path("a.tex").write_text(edit)
+        assert write_outputs(here, {"a.tex": "2", "b.tex": "2"}) == list_outputs(here, ["a.tex", "b.tex"])
+        assert Path("a.tex").read_text() == "2"
+    assert "a.tex.kept-2" in caplog.messages[1]
+    Path("a.tex").write_text("third")
+    write_outputs(here, {"a.tex": None, "b.tex": None})
+    assert [path.read_text() for path in sorted(here.iterdir())] == ["first", "second", "third"]
+
+
+def test_an_output_stands_beside_a_users_file_until_its_name_is_free():
+    here = Path()
+    files = put("a.csv", "a.fedsim.csv")
+    for content in "12":
+        assert write_outputs(here, {"a.csv": content}) == []
+    assert list_outputs(here, ["a.csv"]) == ["a.fedsim-2.csv"]
+    assert Path("a.fedsim-2.csv").read_text() == "2"
+    files[0].unlink()
+    assert write_outputs(here, {"a.csv": "3"}) == ["a.csv"]
+    assert sorted(os.listdir()) == [RECORD_FILE, "a.csv", "a.fedsim.csv"]
+    assert are_whole(files[1:])
+
+
+def test_an_edited_caption_stays():
+    write_outputs(Path(), {"a.caption.txt": "1"})
+    files = put("a.caption.txt")
+    for content in "23":
+        write_outputs(Path(), {"a.caption.txt": content})
+        assert Path("a.caption.fedsim.txt").read_text() == content
+    assert are_whole(files)
+
+
+def test_the_last_line_names_a_users_file_and_the_output_beside_it(project, caplog):
+    assert call(f"sweep grid.yaml {STUDY}") == 0
+    Path("study", RECORD_FILE).unlink()
+    put("study/sweep.csv")
+    assert call(f"sweep grid.yaml {STUDY}") == 0
+    assert all(name in caplog.messages[-1] for name in ("sweep.csv", "sweep.fedsim.csv"))
 
 
 def test_links_and_folders_are_the_users():

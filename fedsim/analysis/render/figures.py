@@ -12,7 +12,7 @@ from fedsim.analysis.render.text import render_text
 from fedsim.analysis.views.chart import Chart, Picture, format_caption
 from fedsim.analysis.views.table import Table
 from fedsim.system.files import atomic_write
-from fedsim.system.owned_files import record_earlier_files, write_outputs
+from fedsim.system.owned_files import place_outputs, write_outputs
 from fedsim.system.terminal import escape_control_characters
 
 LINE_HEIGHT = 0.19
@@ -35,17 +35,17 @@ def render_vector_figure(
     return save_figure(draw_paper_figure(panels, width, heading), kind, title, PAPER_STYLE)
 
 
-def write_figure(path: Path, content: bytes, panels: Sequence[Chart], *, is_named_by_user: bool = False) -> bool:
-    """Write `NAME.pdf` and `NAME.caption.txt`. Return False if a user's file has the figure's name."""
+def write_figure(path: Path, content: bytes, panels: Sequence[Chart], *, is_named_by_user: bool = False) -> Path:
+    """Write `NAME.pdf` and `NAME.caption.txt`. Return the figure's path, which may lie beside a user's file."""
+    written = path
     if is_named_by_user:
-        record_earlier_files(path.parent)
         atomic_write(path, content)
-    elif not write_outputs(path.parent, {path.name: content}):
-        return False
+    else:
+        written = path.with_name(place_outputs(path.parent, {path.name: content})[path.name])
     # An HTML page holds its own caption.
     if path.suffix.lower() != ".html":
         write_outputs(path.parent, {f"{path.stem}.caption.txt": escape_control_characters(format_caption(panels))})
-    return True
+    return written
 
 
 def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: float) -> bytes:

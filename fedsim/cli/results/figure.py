@@ -74,8 +74,8 @@ def figure(
     for panel_name, content in parts.items():
         path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
         shown = [named[panel_name]] if panel_name else curves.panels
-        if write_figure(path, content, shown, is_named_by_user=path == out):
-            typer.echo(f"{path}: {len(rows)} {pluralize('run', len(rows))}")
+        written = write_figure(path, content, shown, is_named_by_user=path == out)
+        typer.echo(f"{written}: {len(rows)} {pluralize('run', len(rows))}")
     if excluded:
         typer.echo(f"excluded runs: {excluded}", err=True)
 

@@ -97,6 +97,7 @@ def reproduce(
     from fedsim.study.cards.reproduce import reproduce as run
     from fedsim.study.comparison.seeds import parse_seeds
     from fedsim.study.execution.run_warnings import leave_limits_to_result
+    from fedsim.system.owned_files import list_outputs
 
     if not quiet:
         print_scenario_warnings(
@@ -126,7 +127,8 @@ def reproduce(
         typer.echo(
             f"\n{sum(map(len, result.not_run.values()))} compared runs are left for other parts; {JSON_FILE} lists them"
         )
-    typer.echo(f"\n{result.folder}/: {', '.join((JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))}")
+    files = list_outputs(result.folder, (JSON_FILE, HTML_FILE, TEX_FILE, PNG_FILE, SVG_FILE))
+    typer.echo(f"\n{result.folder}/: {', '.join(files)}")
     for setting, comparison in result.comparisons.items():
         # The tables of --add already count the quoted runs that diverged.
         runs = tuple(run for run in comparison.entries if not add or run.outcome.curves is None)

@@ -18,6 +18,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.backends.ray.version_check import read_software_versions
 from fedsim.clients import mkl
 from fedsim.core.config.input_files import using_transferred_files
+from fedsim.core.run_files import ERROR_LOG
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.transfer import ReportReader, RunReport
@@ -217,6 +218,9 @@ def _create_run_folders(task: RayTaskInput, parent: Path) -> JobsByIndex:
     for index, files in task.partial_run_files.items():
         folder = jobs[index].folder
         for name, content in files.items():
+            # The log may be the user's. If it came back from here, the driver would take it for the run's.
+            if name == ERROR_LOG:
+                continue
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
         # The driver has checked that the run began with these objects.
