@@ -39,13 +39,16 @@ if TYPE_CHECKING:
 
 TIMING = "timing"
 UNEQUAL = "unequal participation"
+TOTAL = "total"
 COSTS = {
     TIMING: (ACTUAL, SHUFFLED_ROUNDS),
     UNEQUAL: (SHUFFLED_ROUNDS, SHUFFLED_CLIENTS),
     "small cohorts": (SHUFFLED_CLIENTS, FULL),
+    TOTAL: (ACTUAL, FULL),
 }
-"""The schedule with each cause, and the one without it."""
+"""The schedule with each cause, and the one without it. The total may be decided although none of its parts is."""
 TEXT_WIDTH = 100
+FULL_TEXT_WIDTH = 125
 IGNORED_STOPS = "Stops on a score (`stop.metric`) are turned off, so that no run ends on a lucky one."
 
 
@@ -121,7 +124,10 @@ class Explanation:
         from fedsim.analysis.render.layout import draw_screen_figure
 
         panels = [
-            ForestPlot(f"cost of {cause}", {method: self._estimate(method, cause) for method in self._scores})
+            ForestPlot(
+                "total cost" if cause == TOTAL else f"cost of {cause}",
+                {method: self._estimate(method, cause) for method in self._scores},
+            )
             for cause in self._causes
         ]
         title = f"{self.name}: simultaneous 95 % intervals; filled: the interval excludes zero"
@@ -133,7 +139,7 @@ class Explanation:
         return figure
 
     def __str__(self) -> str:
-        return render_text(self._tabulate(), TEXT_WIDTH)
+        return render_text(self._tabulate(), FULL_TEXT_WIDTH if TOTAL in self._causes else TEXT_WIDTH)
 
     def __repr__(self) -> str:
         return f"Explanation({self.name}: {', '.join(self._scores)}; {self.folder})"

@@ -266,6 +266,19 @@ def test_a_shuffle_that_would_change_something_else_is_refused(key, explain, tmp
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_the_total_cost_has_its_own_interval(explain):
+    explanation = explain({}, seeds=3, full=True, metric="distance")
+    scores = explanation.scores.pivot(index="seed", columns="schedule", values="score")
+    (row,) = explanation.table.itertuples()
+    # Bonferroni's correction covers three costs, their total and one difference.
+    interval = stats.ttest_1samp(scores.actual - scores.full, 0).confidence_interval(1 - 0.05 / 5)
+    assert row.total == pytest.approx(row.timing + row.unequal_participation + row.small_cohorts)
+    assert (row.total_low, row.total_high) == pytest.approx(tuple(interval))
+    assert str(explanation).splitlines()[1].endswith("total")
+
+
 @pytest.mark.parametrize("method", ["FedAvg", "FedVARP"])
 def test_the_manuals_table_of_the_phones_follows_from_its_scores(method):
     docs = Path(__file__).parents[2] / "docs"
