@@ -42,6 +42,13 @@ class ClientLabels:
         """(N, C) the share of each client's examples that have each label."""
         return self.counts / np.maximum(self.totals, 1)[:, None]
 
+    def describe(self, label: int) -> str:
+        """Return how a sentence names a label, such as "sitting", "label 3" or "targets up to 0.5"."""
+        name = self.names[label]
+        if self.kind == "numbers":
+            return f"targets {name}"
+        return f"label {name}" if name.lstrip("-").replace(".", "").isdecimal() else name
+
 
 @dataclass(frozen=True, kw_only=True)
 class DataEnvironment(EnvironmentInfo):

@@ -19,7 +19,6 @@ from fedsim.participation.schedules.report import (
 )
 from fedsim.participation.schedules.statistics import (
     ScheduleSummary,
-    compute_label_shares,
     correlate_labels_with_participation,
     summarize_participation_process,
 )
@@ -120,12 +119,6 @@ def test_label_correlations_match_hand_calculation() -> None:
     rates = np.array([0.5, 0.5, 0.1, 0.9])
     np.testing.assert_allclose(correlate_labels_with_participation(rates, counts), [1.0, -1.0])
     assert np.isnan(correlate_labels_with_participation(np.full(4, 0.3), counts)).all()
-
-
-def test_label_shares_weigh_examples_by_participation() -> None:
-    available, seen = compute_label_shares(np.array([0.5, 0.1]), np.array([[2, 0], [0, 2]]))
-    assert available.tolist() == [0.5, 0.5]
-    np.testing.assert_allclose(seen, [5 / 6, 1 / 6])
 
 
 def test_report_contains_counted_statistics(summary: ScheduleSummary) -> None:

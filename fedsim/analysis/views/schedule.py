@@ -12,18 +12,15 @@ from fedsim.analysis.results.confidence_bands import downsample_by_mean
 from fedsim.analysis.views.chart import AxisOptions, Boxes, HeatMap, Level, Line, Mark, Picture, Plot, label_positions
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.statistics import UpdateArrivalStatistics
-from fedsim.participation.schedules.statistics import (
-    Counts,
-    ScheduleSummary,
-    compute_label_shares,
-    correlate_labels_with_participation,
-)
+from fedsim.participation.label_shift import LabelShift
+from fedsim.participation.schedules.statistics import Counts, ScheduleSummary
 from fedsim.participation.trace_fitting import AvailabilityMatrix
 from fedsim.participation.traces.statistics import LogSummary
 from fedsim.tabular.durations import UNIT_S, choose_unit
 
 MAX_BINS = 60
 MAX_LABELS = 20
+MAX_NAME_LENGTH = 24
 MAX_POINTS = 400
 MAX_TIMELINE_CLIENTS = 40
 """The maximum number of clients in the timeline of training jobs."""
@@ -32,24 +29,34 @@ MAX_SCATTER_POINTS = 5000
 ROUND = AxisOptions("round", is_count=True)
 
 
-def chart_schedule(summary: ScheduleSummary, label_counts: Counts | None, rates: Vector) -> dict[str, Picture]:
-    """Return who takes part in each round, the cohort sizes, the gaps, and the shares of labels and groups.
-
-    If the data has class labels, one plot shows how participation shifts the class distribution. That plot uses two
-    arguments, which must describe the same clients, either all of them or a sample:
-
-    - `label_counts`: each client's number of examples per class, with shape (clients, classes).
-    - `rates`: each client's participation rate.
-    """
+def chart_schedule(summary: ScheduleSummary) -> dict[str, Picture]:
+    """Return who takes part in each round, the cohort sizes, the gaps, and the shares of the groups."""
     title = "Gaps" if summary.gap_histogram.any() else "Gaps: no client participated twice"
     gaps = _plot_histogram(title, "rounds between a client's participations", "gaps", summary.gap_histogram, first=1)
     charts: dict[str, Picture] = {"presence": _map_presence(summary), "cohorts": _plot_cohorts(summary), "gaps": gaps}
-    if label_counts is not None and label_counts.shape[1] > 1:
-        charts["labels"] = _plot_labels(label_counts, rates)
     if summary.groups:
         shares = {name: counts / size for name, (size, counts) in summary.groups.items()}
         charts["groups"] = Plot("Participation by group", ROUND, AxisOptions("share of the group"), [*_trace(shares)])
     return charts
+
+
+def chart_label_shift(shift: LabelShift, seen: str = "in training") -> Plot:
+    """Plot each label's share in the data beside its share in training. The rows leave room for long names."""
+    labels = shift.labels
+    shown = np.sort(np.argsort(-np.abs(shift.training - shift.data), kind="stable")[:MAX_LABELS])
+    title = f"Label shift {seen}: {shift.value:.2f} (by chance {np.median(shift.by_chance):.2f})"
+    quantity = {"classes": "class", "labels": "label", "numbers": "target"}[labels.kind]
+    if len(shown) < len(labels.names):
+        quantity += f" ({len(shown)} of {len(labels.names):,} that differ most)"
+    rows = np.arange(len(shown))[::-1]
+    bars = [
+        Boxes(0, 100 * shift.data[shown], rows + 0.01, 0.38, "in the data", None),
+        Boxes(0, 100 * shift.training[shown], rows - 0.39, 0.38, seen, 0),
+    ]
+    names = (labels.names[k] for k in shown)
+    short = [name if len(name) <= MAX_NAME_LENGTH else f"{name[: MAX_NAME_LENGTH - 1]}…" for name in names]
+    widest = 100 * max(shift.data[shown].max(), shift.training[shown].max())
+    return Plot(title, AxisOptions("share, %", (0, 1.05 * widest)), label_positions(quantity, short[::-1]), bars)
 
 
 def chart_arrivals(
@@ -159,25 +166,6 @@ def _plot_cohorts(summary: ScheduleSummary) -> Plot:
         marks.append(Line(empty, 0 * empty, f"empty ({len(empty):,})", 1, marker="v"))
     y = AxisOptions("clients", (0, 1.1 * max(1, summary.cohort_sizes.max())), is_count=True)
     return Plot("Cohort size", ROUND, y, marks)
-
-
-def _plot_labels(label_counts: Counts, rates: Vector) -> Plot:
-    """Plot each class's share of all data and of the participants' data, and its correlation with participation."""
-    overall, sampled = compute_label_shares(rates, label_counts)
-    correlations = correlate_labels_with_participation(rates, label_counts)
-    shown = np.sort(np.argsort(-np.abs(sampled - overall))[:MAX_LABELS])
-    breaks = ["\n\n" if len(shown) > 12 and k % 2 else "\n" for k in range(len(shown))]
-    names = [f"{k}{gap}{correlations[k]:+.2f}".removesuffix("+nan") for k, gap in zip(shown, breaks, strict=True)]
-    title = "Labels"
-    if len(shown) < len(overall):
-        title += f" ({len(shown)} of {len(overall)} that differ most)"
-    remark = (
-        "; all clients take part equally"
-        if np.isnan(correlations).all()
-        else ", and its correlation with participation"
-    )
-    shares = {"all data": overall[shown], "participants' data": sampled[shown]}
-    return _compare_shares(title, f"label{remark}", names, shares)
 
 
 def _plot_jobs(stats: UpdateArrivalStatistics) -> Plot:

@@ -15,13 +15,11 @@ from fedsim.cli.scenario.clients import load_clients
 
 if TYPE_CHECKING:
     from fedsim.analysis.views.chart import Picture
+    from fedsim.core.client_labels import ClientLabels
     from fedsim.core.contracts import Ids, ParticipationProcess, Vector
     from fedsim.participation.buffered.arrival_schedule import ServerStep
-    from fedsim.participation.schedules.statistics import Counts, ScheduleSummary
+    from fedsim.participation.schedules.statistics import ScheduleSummary
     from fedsim.scenario import Scenario
-
-MAX_LABEL_CLIENTS = 20_000
-"""The maximum number of clients whose labels are counted. A larger population is sampled at even intervals."""
 
 
 def participation(
@@ -40,6 +38,7 @@ def participation(
 ) -> None:
     """Show client availability without training: print a table, and write plots and participation.json.
 
+    The label shift says whether the clients' data depend on how often they come.
     With a trace, show the log's span, the part used, and its sessions and absences.
     With a buffered server, show its schedule, the distribution of staleness and each client's effective weight.
     With an `attack`, show the chance that attackers outnumber the rule's `f` in some cohort.
@@ -51,6 +50,7 @@ def participation(
     --------
     fedsim participation mine.yaml --rounds 50
     """
+    from fedsim.cli.scenario.label_shift import ReplyCounter, sample_labels, show_label_shift
     from fedsim.core import ScenarioError
     from fedsim.participation.named_groups import find_members
     from fedsim.participation.schedules.statistics import summarize_participation_process
@@ -85,20 +85,23 @@ def participation(
     data, environment = load_clients(loaded)
     process = build_scenario_process(loaded, environment, rounds or loaded.rounds)
     membership = find_members(loaded.groups, environment) if loaded.groups else None
-    summary = summarize_participation_process(process, rounds or loaded.rounds, list(loaded.groups or ()), membership)
-    sample = _pick_evenly_spaced_clients(data.num_clients)
-    labels = data.label_counts(sample)
-    rates = (summary.participation_rates if summary.probabilities is None else summary.probabilities)[sample]
+    replies = ReplyCounter(loaded, data, process)
+    summary = summarize_participation_process(
+        process, rounds or loaded.rounds, list(loaded.groups or ()), membership, replies.add_round
+    )
+    labels, sample = sample_labels(data)
+    rates = summary.participation_rates if summary.probabilities is None else summary.probabilities
     title = f"{loaded.name}: {_describe_participation_process(loaded.effective_participation)}"
     title += ", before dropouts" if list_dropout_traces(process) else ""
     if has_ready_pace(loaded.effective_participation) and loaded.effective_devices is not None:
         title += ", if every round ends within round_s"
-    numbers, charts = _show_schedule(f"{title},", summary, labels, rates)
+    numbers, charts = _show_schedule(f"{title},", summary, labels, rates if sample is None else rates[sample])
     if hasattr(process, "estimation_process") and summary.probabilities is not None:
         numbers["frequencies"] = summary.probabilities.tolist()
     numbers |= show_attack_odds(loaded, environment, summary.rounds)
     logs, log_charts = _show_logs(process, summary.rounds)
-    _write_files(folder, title, numbers | logs, log_charts | charts)
+    shift, shift_charts = show_label_shift(loaded, replies.meter, labels, sample, replies.limit)
+    _write_files(folder, title, numbers | logs | shift, log_charts | charts | shift_charts)
 
 
 def _show_recorded_schedule(path: Path, rounds: int | None, out: Path | None) -> None:
@@ -121,11 +124,13 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     from itertools import islice
 
     from fedsim.analysis.views.schedule import chart_arrivals
+    from fedsim.cli.scenario.label_shift import sample_labels, show_label_shift
     from fedsim.core import ScenarioError
     from fedsim.core.strategy_traits import read_traits
     from fedsim.engine.experiment.build_from_scenario import build_experiment
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
+    from fedsim.participation.label_shift import ShiftMeter
 
     experiment = build_experiment(scenario)  # The durations depend on the model's size.
     population = experiment.population
@@ -166,7 +171,11 @@ def _show_async_arrival_schedule(scenario: Scenario, steps: int, folder: Path) -
     charts = chart_arrivals(counts, population.weights, effective, numbers.get("groups", {}))
     assert scenario.buffered_server is not None
     logs, log_charts = _show_logs(experiment.process, int(numbers["virtual_s"] // scenario.buffered_server.round_s) + 1)
-    _write_files(folder, title, numbers | logs, log_charts | charts, columns=len(charts) - 1)
+    meter = ShiftMeter(population.weights)
+    for step in iterate_steps():
+        meter.add_round(step.cohort.clients)
+    shift, shift_charts = show_label_shift(scenario, meter, *sample_labels(experiment.data))
+    _write_files(folder, title, numbers | logs | shift, log_charts | charts | shift_charts, columns=len(charts) - 1)
 
 
 def _write_files(
@@ -221,24 +230,19 @@ def _show_logs(process: ParticipationProcess, rounds: int) -> tuple[dict[str, An
     return {"logs": logs} if logs else {}, charts
 
 
-def _pick_evenly_spaced_clients(num_clients: int) -> Ids:
-    import numpy as np
-
-    return np.unique(np.linspace(0, num_clients - 1, min(num_clients, MAX_LABEL_CLIENTS)).astype(np.int64))
-
-
 def _show_schedule(
-    name: str, summary: ScheduleSummary, labels: Counts | None, rates: Vector
+    name: str, summary: ScheduleSummary, labels: ClientLabels | None, rates: Vector
 ) -> tuple[dict[str, Any], dict[str, Picture]]:
     """Print a schedule's statistics, and return them with its charts."""
     from fedsim.analysis.views.schedule import chart_schedule
     from fedsim.participation.schedules.report import build_schedule_statistics_table, schedule_statistics_to_dict
 
-    numbers = schedule_statistics_to_dict(summary, labels, rates)
+    counts = labels.counts if labels is not None and labels.kind == "classes" else None
+    numbers = schedule_statistics_to_dict(summary, counts, rates)
     title = f"{name} {summary.num_clients:,} clients, {summary.rounds:,} rounds"
-    print_table(title, ("quantity", "expected", "observed"), build_schedule_statistics_table(numbers))
+    print_table(title, ("quantity", "expected", "observed"), build_schedule_statistics_table(numbers, labels))
     _print_histogram("gaps between participations", summary.gap_histogram, first=1)
-    return numbers, chart_schedule(summary, labels, rates)
+    return numbers, chart_schedule(summary)
 
 
 def _print_histogram(title: str, counts: Ids, first: int) -> None:

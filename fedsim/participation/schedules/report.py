@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.core.client_labels import ClientLabels
 from fedsim.core.contracts import Vector
 from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, correlate_labels_with_participation
 
@@ -57,7 +58,9 @@ def schedule_statistics_to_dict(
     return numbers
 
 
-def build_schedule_statistics_table(numbers: dict[str, Any]) -> list[tuple[str, str, str]]:
+def build_schedule_statistics_table(
+    numbers: dict[str, Any], labels: ClientLabels | None = None
+) -> list[tuple[str, str, str]]:
     """Format the statistics of a participation schedule as table rows of (quantity, expected, observed)."""
     rounds = numbers["rounds"]
     clients = numbers["clients"]
@@ -92,7 +95,8 @@ def build_schedule_statistics_table(numbers: dict[str, Any]) -> list[tuple[str, 
     correlations = [(abs(v), k, v) for k, v in enumerate(numbers.get("label_correlation", [])) if v is not None]
     if correlations:
         _, label, value = max(correlations)
-        table.append(("p_i and label, strongest", "", f"correlation {value:+.2f} (label {label})"))
+        name = f"label {label}" if labels is None else labels.describe(label)
+        table.append(("p_i and label, strongest", "", f"correlation {value:+.2f} ({name})"))
     return table
 
 

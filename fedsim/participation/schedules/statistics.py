@@ -5,7 +5,7 @@ Memory grows with clients plus rounds, and the work per round grows with the num
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -91,9 +91,16 @@ class ScheduleSummary:
 
 
 def summarize_participation_process(
-    process: ParticipationProcess, rounds: int, names: Sequence[str] = (), membership: Membership | None = None
+    process: ParticipationProcess,
+    rounds: int,
+    names: Sequence[str] = (),
+    membership: Membership | None = None,
+    on_round: Callable[[int, Counts], None] | None = None,
 ) -> ScheduleSummary:
-    """Run a participation process through rounds 1..`rounds` and return its statistics."""
+    """Run a participation process through rounds 1..`rounds` and return its statistics.
+
+    `on_round` receives each round and its cohort, so that other statistics need not draw them again.
+    """
     clients = process.num_clients
     bands = min(clients, MAX_HEAT_MAP_ROWS)
     columns = min(rounds, MAX_HEAT_MAP_COLUMNS)
@@ -114,6 +121,8 @@ def summarize_participation_process(
     oldest_left = clients
     for round in range(1, rounds + 1):
         cohort = process.cohort(round)
+        if on_round is not None:
+            on_round(round, cohort)
         before = last[cohort]
         since = round - before[before > 0]  # 0 marks a first participation, which has no gap
         if since.size:
@@ -162,13 +171,6 @@ def correlate_labels_with_participation(rates: Vector, label_counts: Counts) -> 
     scale = np.sqrt((rates**2).sum() * (shares**2).sum(axis=0))
     correlations: Vector = np.divide(rates @ shares, scale, out=np.full(shares.shape[1], np.nan), where=scale > 1e-12)
     return correlations
-
-
-def compute_label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, Vector]:
-    """Return each class's share of all examples, and its share when clients are weighted by participation rate."""
-    total = label_counts.sum(axis=0)
-    seen = rates @ label_counts
-    return total / max(total.sum(), 1), seen / max(seen.sum(), 1e-300)
 
 
 def _compute_bin_sizes(total: int, parts: int) -> Vector:
