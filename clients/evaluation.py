@@ -71,8 +71,9 @@ from fedsim.plugins.randomness import rejecting_unseeded_generators
 from fedsim.system.process_resources import release_freed_memory
 from fedsim.task import LearningTask
 from fedsim.task.losses.cross_entropy import CrossEntropy
-from fedsim.task.metric import BatchStatistics
+from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.accuracy import Accuracy
+from fedsim.task.metrics.class_counts import MAX_CLASSES, ClassCounts
 from fedsim.task.output_check import compute_checked_losses, require_fitting_metrics, require_independent_examples
 from fedsim.task.scoring import Scorer, is_built_in
 from fedsim.task.whole_output import has_whole_output, takes_whole_output
@@ -220,6 +221,23 @@ class Evaluator:
         if self._text is None or not self._text.predicts_tokens or not all(map(is_built_in, self.metrics)):
             return None
         return TokenScorer(self._text, self._scorer)
+
+    @cached_property
+    def _class_counts(self) -> ClassCounts | None:
+        """What counts the test examples by class, if each has one class or several binary labels."""
+        if self._quadratic is not None or self._token_scorer is not None:
+            return None
+        targets = self._scorer.targets
+        meaning = self._scorer.outputs.meaning
+        has_one_class = not targets.shape and meaning in ("class", "labels")
+        has_labels = len(targets.shape) == 1 and targets.size > 1 and meaning == "labels"
+        count = targets.size if has_labels else targets.num_classes
+        # A custom loss may train embeddings. Only a built-in metric shows that its outputs are scores.
+        reads_classes = (is_built_in(one) and "classes" in one.supported_output_kinds for one in self.metrics)
+        has_scores = self._loss.model_output_kind != "any" or any(reads_classes)
+        if targets.is_regression or not (has_one_class or has_labels) or not has_scores or count > MAX_CLASSES:
+            return None
+        return ClassCounts(kind="classes", num_classes=count)
 
     @property
     def _test_batch_size(self) -> int:
@@ -503,11 +521,13 @@ class Evaluator:
             self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]
 
-    def _evaluate_test_batches(self, chunks: range, params: Parameters) -> EvaluationChunkResults:
+    def _evaluate_test_batches(
+        self, chunks: range, params: Parameters, further: Sequence[TaskMetric] = ()
+    ) -> EvaluationChunkResults:
         """Evaluate a model on some test batches.
 
-        For each batch, return the summed loss, the total weight of its examples, and the metric measurements. If the
-        loss couples its examples, the outputs take the place of the first two.
+        For each batch, return the summed loss, the total weight of its examples, and the measurements of the metrics
+        and the `further` ones. If the loss couples its examples, the outputs take the place of the first two.
         """
         losses = []
         outputs = []
@@ -523,7 +543,7 @@ class Evaluator:
                     counted = self._loss.compute_example_weights(y).double()
                     total = (self._loss.compute_per_example(output, y).double() * counted).sum()
                     losses.append(torch.stack([total, counted.sum()]))
-                measured.append(self._scorer.measure(self.metrics, output, y))
+                measured.append(self._scorer.measure((*self.metrics, *further), output, y))
                 del output  # Free large logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()
@@ -611,6 +631,24 @@ class Evaluator:
         for weight, value in zip(weights, values, strict=True):
             weight.copy_(value)
         self._from_features = cached if cached is not None and cached.backbone.prepare() else None
+
+
+def evaluate_by_class(
+    evaluator: Evaluator, params: Parameters, run: EvaluationRunner | None = None
+) -> tuple[dict[str, float], Vector | None]:
+    """Return the result of `evaluate`, and from the same pass the `ClassCounts` (3, classes) if there are classes."""
+    counter = evaluator._class_counts
+    if counter is None:
+        return evaluator.evaluate(params, run), None
+    counts: list[Vector] = []
+
+    def run_and_count(job: Callable[..., EvaluationChunkResults], count: int) -> list[Any]:
+        batches = (run or evaluator.run)(partial(job, further=[counter]), count)
+        counts[:] = [measured[-1][0] for _, measured in batches]
+        return batches
+
+    results = evaluator.evaluate(params, run_and_count)
+    return results, reduce(np.add, counts) if counts else None
 
 
 def _predict_classes(logits: Tensor) -> Ids:

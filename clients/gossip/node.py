@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.clients.evaluation import evaluate_by_class
 from fedsim.clients.gossip.arithmetic import Arithmetic, GpuArithmetic
 from fedsim.clients.gossip.messages import ClientMerge, ModelsSentToNeighbors, ReceivedModel
 from fedsim.clients.gossip.state import (
@@ -333,7 +334,9 @@ class GossipNode(Node):
         report: dict[str, Any] = {"distance": distance}
         arrays = {name: np.array([score[name] for score in scores]) for name in (scores[0] if scores else ())}
         if self.index == 0:
-            report["mean"] = evaluator.evaluate(mean.astype(np.float32))
+            report["mean"], counts = evaluate_by_class(evaluator, mean.astype(np.float32))
+            if counts is not None:
+                arrays["class counts"] = counts
             arrays |= {"mean model": np.asarray(mean.astype(np.float32))} if returns_mean else {}
         return CommandResult(report, arrays | {"evaluated clients": sampled})
 

@@ -19,6 +19,7 @@ from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults, chart_tuning
 from fedsim.analysis.views.chart import TileMap, drop_notes, name_methods
+from fedsim.analysis.views.classes import TITLE, chart_study_classes
 from fedsim.analysis.views.comparison import (
     build_answer,
     build_details,
@@ -74,6 +75,9 @@ def write_comparison_files(comparison: Comparison) -> None:
     # The costs of a setting are in the files of its whole study.
     if is_study(str(comparison.folder)):
         sections[1:1] = write_target_files(comparison.folder, title, comparison._costs)
+    if plots := chart_study_classes(comparison._results):
+        picture = render_panels_png("", plots, len(plots))
+        sections.append(HtmlReportSection.from_picture(TITLE, "The recall of each class", picture))
     sections += write_tuning_report(comparison.folder, {"": comparison})
     shown = select_main_panels(panels)
     picture = render_panels_png(title, drop_notes(shown))

@@ -43,6 +43,8 @@ class Summary(TypedDict, total=False):
     # What it measured
     final: Mapping[str, float]
     score: str
+    classes: Mapping[str, Any]
+    definitions: Mapping[str, str]
     better: Mapping[str, str]
     declared_metrics: Mapping[str, Mapping[str, Any]]
     global_model: Literal["incomplete"]

@@ -75,6 +75,10 @@ class LearningTask:
     dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is accuracy, or else the
     first metric in the alphabet.
     """
+    positive: str | int | float | bool | None = field(default=None, metadata=ADDED_LATER)
+    """The positive one of two classes, as the data write it. It becomes class 1 for the loss, the metrics and
+    `predict`, and the other becomes class 0. The default is the larger number, or the later name in the alphabet.
+    """
     output_scale: Scale | None = field(default=None, metadata=ADDED_LATER)
     """How a loss of your own reads the model's outputs: as `logits`, `probabilities` or `log_probabilities` of classes
     or labels, or as numbers (`linear`) or their logarithms (`log`). The built-in metrics, `predict` and local

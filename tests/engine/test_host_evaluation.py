@@ -94,7 +94,7 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, EvaluationOnWorke
 
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
     models = [(experiment.trainer.create_initial_model(), None)]
-    found = evaluate_models(experiment.evaluator, experiment.population, models, run)
+    found, _ = evaluate_models(experiment.evaluator, experiment.population, models, run)
     return (
         found
         if experiment.client_evaluation is None

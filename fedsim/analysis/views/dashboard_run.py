@@ -18,6 +18,7 @@ from fedsim.analysis.results.update_error import describe_update_error
 from fedsim.analysis.results.variance import AVERAGED, FROM_PROBE, PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.chart import Bars, MetricSubplot, Picture
+from fedsim.analysis.views.classes import chart_run_classes
 from fedsim.analysis.views.clients import build_client_panels
 from fedsim.analysis.views.dashboard import Drawing
 from fedsim.analysis.views.run import chart_graphs, chart_participation
@@ -103,6 +104,7 @@ def chart_details(store: Store, results: Results) -> Iterator[Picture | Bars]:
             if not is_tenth(chart.metric):
                 is_share = chart.metric == "share" or results.runs.catalog.get_bounds(chart.metric)[1] == 1
                 yield replace(chart, in_percent=is_share)
+    yield from chart_run_classes(row.summary)
     if means := read_means(store, row, _PHASES):
         times = {title: 1e3 * means[name] for name, title in _PHASES.items() if name in means}
         yield Bars("time per phase of a round (ms)", times, notes=("mean over all rounds except the first",))

@@ -14,6 +14,7 @@ from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.client_names import DataUsers
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
+from fedsim.data.class_names import get_positive, is_positive_first, swap_labels
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
 from fedsim.data.partitioned import (
     Features,
@@ -103,6 +104,16 @@ def partition_arrays(
     targets = convert_targets_to_classes_or_floats(
         source, arrays["y"], arrays.get("y_test"), is_regression=is_regression
     )
+    if class_names is None:
+        class_names = targets.original_labels
+    if (
+        targets.has_single_labels
+        and class_names is not None
+        and is_positive_first(get_positive(), class_names.tolist())
+    ):
+        y_test = None if targets.y_test is None else swap_labels(targets.y_test)
+        targets = replace(targets, y=swap_labels(targets.y), y_test=y_test)
+        class_names = class_names[::-1]
     y: Any = targets.y
     test = (
         None
@@ -197,7 +208,7 @@ def partition_arrays(
         )
     return replace(
         partitioned,
-        values=targets.original_labels if class_names is None else class_names,
+        values=class_names,
         has_masked_targets=targets.masked,
         time_split=by_time,
         given_arrays=given,

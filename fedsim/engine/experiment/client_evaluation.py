@@ -19,7 +19,7 @@ from fedsim.clients.client_evaluation import (
     select_client_test_data,
     summarize_per_client_metric,
 )
-from fedsim.clients.evaluation import EvaluationRunner, Evaluator, convert_to_reported_metric_names
+from fedsim.clients.evaluation import EvaluationRunner, Evaluator, convert_to_reported_metric_names, evaluate_by_class
 from fedsim.core import ClientData, LocalTrainingConfig, Population, ScenarioError
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Parameters, Vector
@@ -40,6 +40,7 @@ from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.membership import Membership
 from fedsim.scenario import Scenario
 from fedsim.task import LearningTask
+from fedsim.task.metrics.rates import average_defined
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +160,7 @@ class ClientEvaluation:
         )
         for number, (_, members) in enumerate(models):
             if members is not None and len(group_scores := values["client"][np.isin(ids, members) & trains]):
-                metrics[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(group_scores))
+                metrics[f"cluster_client_{metric.name}.{number}"] = average_defined(group_scores)
         return metrics | self._average_named_groups(scores), scores
 
     def _average_named_groups(self, scores: ClientScores) -> dict[str, float]:
@@ -254,8 +255,8 @@ def evaluate_models(
     population: Population,
     models: ServerModels,
     run: EvaluationRunner | None = None,
-) -> dict[str, float]:
-    """Evaluate the server's models on the test set, and return a dict of metrics.
+) -> tuple[dict[str, float], Vector | None]:
+    """Evaluate the server's models on the test set, and return the metrics and the counts of `evaluate_by_class`.
 
     Clustered FL has one model per cluster of clients. Each model then gets its own metrics, such as `cluster_loss.0`
     for cluster 0. `test_loss` is the mean over the clients, where each client uses the model of its cluster.
@@ -263,9 +264,11 @@ def evaluate_models(
     The optional function `run` distributes the evaluation to the workers. Without it, this process evaluates.
     """
     if models[0][1] is None:
-        metrics = convert_to_reported_metric_names(evaluator.evaluate(models[0][0], run))
+        results, counts = evaluate_by_class(evaluator, models[0][0], run)
+        metrics = convert_to_reported_metric_names(results)
     else:
         metrics = {}
+        counts = None
         weighted_mean = dict[str, float]()
         for number, (params, members) in enumerate(models):
             if members is None or not population.weights[members].any():
@@ -273,13 +276,15 @@ def evaluate_models(
             cluster_weights = np.zeros(population.num_clients)
             cluster_weights[members] = population.select_clients(members).weights
             share = float(population.weights[members].sum())
-            cluster_metrics = evaluator.with_client_weights(cluster_weights).evaluate(params, run)
+            cluster_metrics, own = evaluate_by_class(evaluator.with_client_weights(cluster_weights), params, run)
+            if own is not None:
+                counts = share * own if counts is None else counts + share * own
             weighted_mean = {
                 name: weighted_mean.get(name, 0.0) + share * value for name, value in cluster_metrics.items()
             }
             metrics |= {f"cluster_{name}.{number}": value for name, value in cluster_metrics.items()}
         metrics |= convert_to_reported_metric_names(weighted_mean)
-    return metrics
+    return metrics, counts
 
 
 def create_client_evaluation(

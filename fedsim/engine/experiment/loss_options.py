@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError, TargetSpec
+from fedsim.core.data import TargetArray
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.reading.targets import map_targets, mask_ignored_targets
@@ -43,9 +45,7 @@ def compute_balanced_weights(data: ClientData, num_outputs: int) -> tuple[float,
     counts = np.zeros(num_outputs, np.int64)
     targets = TargetSpec.from_data(data)
     if isinstance(data, Partitioned):
-        size = max(1, _COUNTED_LABELS // targets.size)
-        for first in range(0, len(data.order), size):
-            labels = np.asarray(data.y[data.order[first : first + size]])
+        for labels in _read_training_targets(data):
             counts += np.bincount(labels[labels != IGNORE_INDEX], minlength=num_outputs)
     elif targets.shape:
         raise ScenarioError(
@@ -56,3 +56,28 @@ def compute_balanced_weights(data: ClientData, num_outputs: int) -> tuple[float,
         counts[: data.num_classes] = data.label_counts().sum(axis=0)
     weights = counts.sum() / (max(1, np.count_nonzero(counts)) * counts.clip(min=1))
     return tuple(np.where(counts, weights, 1.0).tolist())
+
+
+def compute_positive_weights(data: ClientData) -> tuple[float, ...]:
+    """Return each label's negatives per positive in the training data, or 1 if it lacks either. Masks get one."""
+    targets = TargetSpec.from_data(data)
+    counts = np.zeros((2, targets.size if len(targets.shape) == 1 else 1))
+    if isinstance(data, Partitioned):
+        for part in _read_training_targets(data):
+            y = part.reshape(-1, counts.shape[1])
+            # A soft target counts in part for each side.
+            counts += np.sum([1 - y, y], axis=1, dtype=np.float64, where=y != IGNORE_INDEX)
+    elif targets.kind == "labels":
+        counts[: data.num_classes, 0] = data.label_counts().sum(axis=0)[:2]
+    else:
+        raise ScenarioError(
+            "task.loss.pos_weight: `balanced` cannot count such targets if they are generated on demand; give a number"
+        )
+    negatives, positives = counts
+    return tuple(np.divide(negatives, positives, out=np.ones(len(positives)), where=counts.all(axis=0)).tolist())
+
+
+def _read_training_targets(data: Partitioned) -> Iterator[TargetArray]:
+    size = max(1, _COUNTED_LABELS // TargetSpec.from_data(data).size)
+    for first in range(0, len(data.order), size):
+        yield np.asarray(data.y[data.order[first : first + size]])

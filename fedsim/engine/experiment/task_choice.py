@@ -23,6 +23,7 @@ from fedsim.core.model_input_fields import ATTENTION_MASK, find_input_fields
 from fedsim.core.outputs import Outputs
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned
+from fedsim.data.class_names import list_classes
 from fedsim.data.reading.target_doubts import (
     explain_doubtful_classes,
     explain_doubtful_ignore_index,
@@ -40,13 +41,19 @@ from fedsim.data.reading.token_windows import LEAF_ALPHABET
 from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.data.traits import read_data_traits
-from fedsim.engine.experiment.huggingface_labels import list_class_names
 from fedsim.engine.experiment.loss_options import (
     compute_balanced_weights,
+    compute_positive_weights,
     find_ignore_index,
     mask_label_ignored_by_loss,
 )
 from fedsim.engine.experiment.model_outputs import OutputTrial, read_as_earlier_releases
+from fedsim.engine.experiment.positive_class import (
+    check_positive,
+    describe_positive,
+    find_doubtful_positive,
+    put_positive_second,
+)
 from fedsim.engine.experiment.target_maps import keep_targets_in_place
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
@@ -61,7 +68,7 @@ from fedsim.task.class_options import ClassOptions, read_class_options
 from fedsim.task.default_loss import adapt_loss
 from fedsim.task.last_layer import adds_up_to_one
 from fedsim.task.loss_detection import weighs_classes
-from fedsim.task.losses.bce import Bce
+from fedsim.task.losses.bce import Bce, balances_positives
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.losses.dice import DiceLoss
 from fedsim.task.losses.elementwise import ElementwiseLoss
@@ -89,6 +96,9 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
     loss = translate_loss(task.loss or choose_default_loss(targets), targets)
     if loss.model_output_kind in ("numbers", "risk"):
         data = convert_labels_to_regression_targets(data)
+    # A pretrained head keeps the order of its outputs.
+    if not isinstance(scenario.model, HuggingFace):
+        data = put_positive_second(data, task.positive)
     if loss.model_output_kind == "classes" and not loss.is_custom:
         reject_negative_labels(data)
     if loss.model_output_kind == "yes or no" or isinstance(loss, DiceLoss):
@@ -267,6 +277,8 @@ class TaskChoice:
     @cached_property
     def _fitted_loss(self) -> Loss:
         loss = self._adapt_loss()
+        if isinstance(loss, Bce) and balances_positives(loss) and self._targets.num_classes <= 2:
+            loss = replace(loss, pos_weight=compute_positive_weights(self.data))
         if self._reads_scale:
             loss = self.trial.choose_width(loss)
         if not isinstance(loss, ClassOptions) or loss.class_weights != "balanced" or self._targets.is_regression:
@@ -371,6 +383,7 @@ class TaskChoice:
 
     def _check_keys(self) -> None:
         targets = self._targets
+        check_positive(self.data, self._given.positive)
         options: object = self._given.loss
         if isinstance(options, ClassOptions):
             raise_first_problem("task.loss", options.find_problems())
@@ -435,13 +448,17 @@ class TaskChoice:
         """Return the line that names the task and the loss."""
         origin = " (chosen from the targets)" if self._given.loss is None else ""
         moves = f"; {self._mover} moves the targets too" if self._mover and self._targets.pixel_axes else ""
-        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{self._describe_class_weights()}{moves}"
+        classes = describe_positive(self.data) + self._describe_class_weights()
+        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{classes}{moves}"
 
     def _describe_class_weights(self) -> str:
+        if balances_positives(self._given.loss) and isinstance(self.loss, Bce):
+            factors = np.ravel(self.loss.pos_weight or ())
+            return f", pos_weight {join_names_for_message(f'{factor:.3g}' for factor in factors)}"
         weights = read_class_options(self.loss).get("class_weights")
         if weights is None or self._targets.shape or not isinstance(self.data, Partitioned):
             return ""
-        pairs = zip(list_class_names(self.data), weights, strict=False)
+        pairs = zip(list_classes(self.data), weights, strict=False)
         return f", class weights {join_names_for_message([f'{name}: {weight:.3g}' for name, weight in pairs])}"
 
     @property
@@ -473,6 +490,7 @@ class TaskChoice:
         """Yield (scenario key, warning) for each doubtful reading."""
         task = self.task
         yield from self._notes
+        yield from find_doubtful_positive(task, self.outputs, self.data)
         if self.loss.couples_examples and self.scenario.client.batch_size == 1:
             yield "client.batch_size", f"is 1, so the loss {self.loss.kind} has no examples to compare; raise it"
         if doubt := self._find_doubt():

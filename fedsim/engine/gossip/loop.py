@@ -246,7 +246,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             statistics, scores = per_client.evaluate([(mean, None)], round, None, self.progress.last_seen, own)
             values |= statistics
             vectors |= scores.to_named_arrays()
-        return Evaluation(values, perf_counter() - start, vectors)
+        return Evaluation(values, perf_counter() - start, vectors, class_counts=replies[0].arrays.get("class counts"))
 
     def _run_evaluation_hooks(self, round: int, mean: Parameters) -> dict[str, float]:
         experiment = self.experiment

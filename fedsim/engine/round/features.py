@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from fedsim.core.update_age import read_max_update_age
 from fedsim.engine.round.averaging import AverageModels
 from fedsim.engine.round.callbacks import Callbacks
+from fedsim.engine.round.classes import ReportClasses
 from fedsim.engine.round.departed_clients import WarnOfDepartedClients
 from fedsim.engine.round.diagnostics import AuditMemory, CustomMetrics, Probe, RecordScalars, ReportStaleness
 from fedsim.engine.round.early_stopping import StopConditions
@@ -60,6 +61,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
         yield ReportGroups(loop)
     yield PauseReporter(loop)
     yield WarnOfUnusedClients(loop)
+    if experiment.task is not None:
+        yield ReportClasses(loop)
     yield ReportLimits(loop)
     if experiment.privacy_ledger is not None:
         yield PrivacyAccount(loop, experiment.privacy_ledger)

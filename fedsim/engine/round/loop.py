@@ -27,12 +27,13 @@ import numpy.typing as npt
 
 from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork
 from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
-from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
+from fedsim.metrics.class_scores import CLASSES
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.limits import LIMITS
 from fedsim.metrics.summary_types import Summary
@@ -95,6 +96,7 @@ class Evaluation:
     seconds: float
     vectors: Vectors
     for_summary: Mapping[str, float] = field(default_factory=dict)
+    class_counts: Vector | None = None
 
 
 PendingEvaluation = Evaluation | Future[Evaluation]
@@ -294,6 +296,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         for feature in self.features:
             feature.after_evaluation(round, values)
         self.latest_results["final"] = {"round": round, **values, **evaluation.for_summary}
+        if evaluation.class_counts is not None:
+            self.latest_results[CLASSES] = evaluation.class_counts.ravel().tolist()
         values["evaluate_s"] = evaluation.seconds
         self.record_round_phase_timings({"evaluate_s": evaluation.seconds})
         self.csv.add_evaluation(round, values)

@@ -52,9 +52,9 @@ class ServerEvaluation:
         def evaluate() -> Evaluation:
             start = perf_counter()
             vectors = {}
-            metrics = evaluate_models(evaluator, experiment.population, models, run)
+            metrics, class_counts = evaluate_models(evaluator, experiment.population, models, run)
             if latest is not None:
-                beside = evaluate_models(evaluator, experiment.population, [(latest, None)], run)
+                beside, _ = evaluate_models(evaluator, experiment.population, [(latest, None)], run)
                 metrics |= {LATEST + name: value for name, value in beside.items()}
             if per_client is not None:
                 statistics, scores = per_client.evaluate(models, round, run, progress.totals.last_seen, from_nodes)
@@ -62,7 +62,7 @@ class ServerEvaluation:
                 vectors = scores.to_named_arrays()
             seconds = perf_counter() - start
             self._hosts.record_duration(seconds)
-            return Evaluation(metrics | from_hooks, earlier_s + seconds, vectors, for_summary)
+            return Evaluation(metrics | from_hooks, earlier_s + seconds, vectors, for_summary, class_counts)
 
         result: PendingEvaluation
         if self._executor is not None and run is None:

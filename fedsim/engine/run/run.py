@@ -151,6 +151,18 @@ class Run:
 
         return load_clients(self._require_folder())
 
+    @cached_property
+    def classes(self) -> pd.DataFrame:
+        """One row for each class by name, with the final model's `test_examples`, `recall` and `precision`.
+
+        `data_share` is the class's share of the training examples, and `training_share` weights each client by its
+        influence on the model. An undefined value is NaN. Several binary labels have one row each. The frame is empty
+        for other tasks, if the global model is untrained, and if the run ended before release 0.12.
+        """
+        from fedsim.analysis.class_frame import build_class_frame
+
+        return build_class_frame(self.summary)
+
     def load_model(self, client: int | str | None = None, **objects: Any) -> nn.Module:
         """Return the trained model on the CPU, in evaluation mode.
 

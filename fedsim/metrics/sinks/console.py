@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.core.wording import pluralize
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
+from fedsim.metrics.class_scores import describe_never_predicted
 from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
@@ -273,6 +274,8 @@ def format_run_result(
     kind = "personal" if detail is _DETAIL_IF_PRIVATE else "client"
     if tenths := describe_missing_tenths(kind, end.summary.get("judged") or {}, final):
         table["tenths without a score"] = tenths
+    if missed := describe_never_predicted(end.summary):
+        table["never predicted"] = missed
     if leak := end.summary.get(WARM_START, {}).get("unreliable"):
         table["scores"] = f"unreliable: {leak}"
     if baseline := describe_naive_forecast(end.summary.get(FORECAST)):

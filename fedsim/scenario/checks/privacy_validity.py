@@ -27,6 +27,7 @@ from fedsim.strategies.peers import is_gossip
 from fedsim.strategies.shorthands.base import FedAvgVariant
 from fedsim.task import LearningTask
 from fedsim.task.class_options import read_class_options
+from fedsim.task.losses.bce import balances_positives
 from fedsim.task.pytorch_losses import WEIGHTED_MEAN_COUPLES, has_weighted_mean
 
 WITHOUT_DELTA = "the run works without `privacy.delta`, and then reports no epsilon"
@@ -66,7 +67,14 @@ def check_privacy_options(privacy: Privacy, client: LocalTrainingConfig, probe: 
 @register_check("privacy")
 def check_examples_are_weighed_alone(privacy: Privacy, task: LearningTask | None) -> ProblemIterator:
     """Reject class weights through which one example changes the gradients of others under DP-SGD."""
-    if privacy.kind != "dp_sgd" or task is None or not has_weighted_mean(task.loss):
+    if privacy.kind != "dp_sgd" or task is None:
+        return
+    if balances_positives(task.loss):
+        yield (
+            ("task", "loss", "pos_weight"),
+            "`balanced` counts the labels of all training data without noise; give a number",
+        )
+    if not has_weighted_mean(task.loss):
         return
     text = f"dp_sgd clips each example's own gradient, but {WEIGHTED_MEAN_COUPLES}"
     if _balances_classes(task):
@@ -200,6 +208,8 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.missing", "fills empty cells with statistics of all clients' data"
     if _balances_classes(scenario.task):
         yield "task.loss.class_weights", "counts the labels of all clients' data"
+    if scenario.task is not None and balances_positives(scenario.task.loss):
+        yield "task.loss.pos_weight", "counts the labels of all clients' data"
     for path, part in walk_availability(scenario):
         if isinstance(part, LabelDirichlet):
             yield ".".join(path), "chooses the cohorts from the clients' labels"

@@ -25,10 +25,11 @@ class Bce(ElementwiseLoss):
     """
 
     kind: Literal["bce"] = "bce"
-    pos_weight: Annotated[float, Ge(0)] | tuple[Annotated[float, Ge(0)], ...] | None = field(
+    pos_weight: Annotated[float, Ge(0)] | tuple[Annotated[float, Ge(0)], ...] | Literal["balanced"] | None = field(
         default=None, metadata=ADDED_LATER
     )
-    """The factor of the term -y log s(output), as in PyTorch: one number, or one for each label of an example."""
+    """The factor of the term -y log s(output), as in PyTorch: one number, or one for each label of an example.
+    `balanced` gives each label its negatives divided by its positives, in all clients' training data."""
 
     model_output_kind: ClassVar[OutputKind] = "yes or no"
     default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
@@ -38,6 +39,8 @@ class Bce(ElementwiseLoss):
         """Return the binary cross-entropy between each logit and its target."""
         from torch.nn.functional import binary_cross_entropy_with_logits
 
+        if isinstance(self.pos_weight, str):
+            raise ValueError("pos_weight: balanced needs a run's training data; give a number")
         factors = None if self.pos_weight is None else output.new_tensor(self.pos_weight)
         return binary_cross_entropy_with_logits(output, y, reduction="none", pos_weight=factors)
 
@@ -79,3 +82,8 @@ class Bce(ElementwiseLoss):
             return losses, errors.div_(logits.shape[2]).mul_(scale.unsqueeze(2))
         # In place, because the losses are already computed.
         return losses, output.sigmoid_().sub_(wanted).div_(logits.shape[2]).mul_(scale.unsqueeze(2))
+
+
+def balances_positives(loss: object) -> bool:
+    """Return whether the training data decide a loss's `pos_weight`."""
+    return isinstance(loss, Bce) and isinstance(loss.pos_weight, str) and loss.pos_weight == "balanced"

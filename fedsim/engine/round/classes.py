@@ -1,0 +1,152 @@
+"""Put the final model's scores by class into a run's summary, and warn of scores that lack positive examples."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.clients.client_evaluation import select_client_test_data
+from fedsim.core.contracts import Ids, Vector
+from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.core.rng import Mask
+from fedsim.core.wording import join_names_for_message
+from fedsim.data import Partitioned
+from fedsim.data.class_names import list_classes
+from fedsim.data.client_labels import read_client_labels
+from fedsim.engine.experiment import Experiment
+from fedsim.engine.experiment.positive_class import has_two_classes, list_one_sided_metrics
+from fedsim.engine.round.feature import RoundFeature
+from fedsim.engine.round.loop import AnyRoundLoop
+from fedsim.engine.round.server_loop import ServerLoop
+from fedsim.metrics.class_scores import CLASSES, MACRO, POSITIVES, ClassScores
+from fedsim.metrics.summary_types import Summary
+from fedsim.task.metrics.f1 import F1
+from fedsim.task.metrics.f1_binary import F1Binary
+from fedsim.task.metrics.f1_macro import F1Macro
+
+_MAX_COUNTS = 1 << 24
+"""The shares need a count for each client and class."""
+
+
+@dataclass
+class ReportClasses(RoundFeature):
+    """Writes the summary's sections `classes` and `definitions`."""
+
+    loop: AnyRoundLoop
+
+    def before_evaluation(self, round: int) -> dict[str, float]:
+        for kind, text in () if round else _find_missing_positives(self.loop.experiment):
+            self.loop.warn(kind, f"task.metrics: warning: {text}")
+        return {}
+
+    def summarize(self) -> Summary:
+        experiment = self.loop.experiment
+        summary: Summary = {}
+        if definitions := _define_metrics(experiment):
+            summary["definitions"] = definitions
+        counts = self.loop.latest_results.get(CLASSES)
+        if counts is not None and not experiment.is_global_model_untrained:
+            correct, predicted, actual = np.reshape(counts, (3, -1))
+            names = list_classes(experiment.data)
+            scores = ClassScores(names, correct, predicted, actual, *self._compute_shares(len(names)))
+            summary[CLASSES] = scores.to_section()
+            if has_two_classes(experiment.data):
+                summary[CLASSES] = {**summary[CLASSES], "positive": names[1]}
+        return summary
+
+    def _compute_shares(self, count: int) -> tuple[Vector, Vector]:
+        """Return each class's share in the data, and in training."""
+        data = self.loop.experiment.data
+        unknown = np.full(count, np.nan)
+        # Generated data would have to create every example.
+        can_count = isinstance(data, Partitioned) and data.num_clients * count <= _MAX_COUNTS
+        labels = read_client_labels(data) if can_count else None
+        if labels is None:
+            return unknown, unknown
+        training = self.loop.experiment.population.training_clients
+        in_data = labels.counts[training].sum(axis=0) / max(1, labels.totals[training].sum())
+        influence = self._read_influence()
+        # A rule that does not reveal its weights records zeros.
+        if influence is None or not influence.sum() > 0:
+            return in_data, unknown
+        return in_data, np.einsum("i,ij->j", influence / influence.sum(), labels.shares)
+
+    def _read_influence(self) -> Vector | None:
+        from fedsim.engine.gossip.bias import ReportBias
+
+        if isinstance(self.loop, ServerLoop):
+            return self.loop.progress.totals.effective_weights
+        vectors = (feature.describe_clients() for feature in self.loop.features if isinstance(feature, ReportBias))
+        influence: Vector | None = next(vectors, {}).get("effective_weight")
+        return influence
+
+
+def _define_metrics(experiment: Experiment) -> dict[str, str]:
+    """Say what each metric scores whose name does not decide that."""
+    task = experiment.task
+    assert task is not None
+    outputs = experiment.task_choice.outputs
+    definitions = {}
+    if any(type(metric) is F1 for metric in task.metrics or ()):
+        definitions["f1"] = POSITIVES if outputs.meaning == "labels" else MACRO
+    if has_two_classes(experiment.data):
+        positive = list_classes(experiment.data)[1]
+        definitions |= dict.fromkeys(list_one_sided_metrics(task, outputs), f"{POSITIVES} {positive}")
+    return definitions
+
+
+def _find_missing_positives(experiment: Experiment) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the text of each warning about a test set without positive examples."""
+    task = experiment.task
+    data = experiment.data
+    assert task is not None
+    assert data.test is not None
+    is_binary = has_two_classes(data)
+    if experiment.evaluator._class_counts is None or not (is_binary or data.test.y.ndim == 2):
+        return
+    if is_binary:
+        affected = list_one_sided_metrics(task, experiment.task_choice.outputs)
+    else:
+        affected = [metric.name for metric in task.metrics or () if type(metric) in (F1, F1Macro)]
+    zeros = [one.name for one in task.metrics or () if one.name in affected and type(one) in (F1, F1Binary, F1Macro)]
+    if not affected:
+        return
+    (lacks,) = _lack_positives(np.asarray(data.test.y), np.array([0]))
+    if lacks.any():
+        names = list_classes(data)[is_binary:]
+        missing = join_names_for_message(repr(names[k]) for k in np.flatnonzero(lacks))
+        effects = [f"counts as 0 in {name}" if name in zeros else f"leaves {name} undefined" for name in affected]
+        yield "no_positives", f"the test set has no example of {missing}, which {' and '.join(effects)}"
+    elif (evaluation := experiment.client_evaluation) is not None and evaluation.evaluator.metric.name in zeros:
+        clients = evaluation.evaluator.clients
+        if count := _count_clients_without_positives(experiment, clients):
+            example = "positive example" if is_binary else "positive example of some label"
+            yield (
+                "clients_without_positives",
+                f"{count:,} of {len(clients):,} scored clients have no {example}, which counts as 0 in their "
+                f"{evaluation.evaluator.metric.name} and lowers the clients' mean and worst tenth; `task.score: "
+                "average_precision` or `recall` leaves such a score out",
+            )
+
+
+def _count_clients_without_positives(experiment: Experiment, clients: Ids) -> int:
+    if experiment.scenario.evaluate.shared_test:
+        return 0
+    data = select_client_test_data(experiment.data) or experiment.data
+    if not isinstance(data, Partitioned):
+        # A user's test sets need only have `num_examples` and `rows`.
+        sizes = data.num_examples
+        parts = (data.rows(np.array([client]), np.arange(sizes[client])[None]).y[0] for client in clients)
+        return sum(bool(_lack_positives(y, np.array([0])).any()) for y in parts)
+    is_scored = np.isin(np.repeat(np.arange(data.num_clients), data.num_examples), clients)
+    sizes = data.num_examples[clients]
+    return int(_lack_positives(data.y[data.order[is_scored]], np.cumsum(sizes) - sizes).any(axis=1).sum())
+
+
+def _lack_positives(y: Ids, starts: Ids) -> Mask:
+    """Return (parts, labels) whether a part of the examples has known targets, but no positive one."""
+    y = y.reshape(len(y), -1)
+    lacks: Mask = np.logical_or.reduceat(y != IGNORE_INDEX, starts) & ~np.logical_or.reduceat(y == 1, starts)
+    return lacks
