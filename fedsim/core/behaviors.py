@@ -237,6 +237,7 @@ class Behaviors:
         "0.5", "The default metrics of a custom loss follow from the model's output as well as the targets."
     )
     reports_sampling_variance: bool = since("0.6", "A run reports `sampling_variance`.")
+    reports_label_shift: bool = since("0.12", "A run reports its `label_shift`.")
     jackknifes_sampling_variance: bool = since(
         "0.7", "`sampling_variance` accounts for unequal weights, and for a limit on the cohort's size."
     )

@@ -51,6 +51,7 @@ class Summary(TypedDict, total=False):
     judged: Mapping[str, Any]
     forecast: Mapping[str, Any]
     groups: Mapping[str, Mapping[str, float]]
+    label_shift: Mapping[str, float]
     objective_tv: Mapping[str, str]
     sampling_variance: Mapping[str, Any]
     probe: Mapping[str, Any]

@@ -14,6 +14,7 @@ from fedsim.engine.round.early_stopping import StopConditions
 from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.forgotten_updates import CheckUpdateAges
 from fedsim.engine.round.groups import ReportGroups
+from fedsim.engine.round.label_shift import ReportLabelShift
 from fedsim.engine.round.limits import ReportLimits
 from fedsim.engine.round.log_time import KeepLogTime
 from fedsim.engine.round.loop import AnyRoundLoop
@@ -64,6 +65,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     if experiment.task is not None:
         yield ReportClasses(loop)
     yield ReportLimits(loop)
+    if experiment.behaviors.reports_label_shift:
+        yield ReportLabelShift(loop)
     if experiment.privacy_ledger is not None:
         yield PrivacyAccount(loop, experiment.privacy_ledger)
     if metrics:
