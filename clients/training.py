@@ -69,6 +69,7 @@ from fedsim.system.memory_limit import describe_allocation_error, is_allocation_
 from fedsim.task import Loss, choose_default_loss
 from fedsim.task.class_options import read_class_options
 from fedsim.task.default_loss import adapt_loss
+from fedsim.task.outputs import get_outputs
 from fedsim.task.whole_output import takes_whole_output
 
 _GROUP_BYTES = 1 << 22
@@ -205,7 +206,10 @@ class Trainer:
 
     def create_client_setup(self) -> ClientSetup:
         """Return what client hooks know about the run."""
-        return ClientSetup(self.layout, self._seed, self._data, self.create_initial_model, self.find_feature_shape)
+        outputs = get_outputs(self._loss, TargetSpec.from_data(self._data))
+        return ClientSetup(
+            self.layout, self._seed, self._data, self.create_initial_model, self.find_feature_shape, outputs
+        )
 
     def find_feature_shape(self, layer: str | None) -> tuple[int, ...]:
         """Return the shape of one example's features. Raise ValueError if the model has none."""

@@ -82,7 +82,9 @@ def evaluate_clients(
         return build_client_models(node, store.read(LAST_SEEN, group)[1], group, round)[0]
 
     method = trainer.method if isinstance(trainer, PersonalTrainer) else PersonalMethod()
-    evaluate = partial(evaluate_client_models, node.evaluator, predict=create_predictor(method, shared))
+    evaluate = partial(
+        evaluate_client_models, node.evaluator, predict=create_predictor(method, shared, node.hooks.setup.outputs)
+    )
     if personal:
         tuning = build_fine_tuning_config(trainer.work, epochs, lr) if epochs else method.get_fine_tuning(trainer.work)
         current[:] = evaluate(get_current, clients, tuning, round)

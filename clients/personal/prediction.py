@@ -10,12 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels.step_hooks.models import LayerRecorder
+from fedsim.core.outputs import Outputs
 from fedsim.core.personalization import PersonalMethod
 
 Predictor = Callable[[nn.Module, Tensor], Tensor]
 
 
-def create_predictor(method: PersonalMethod, shared: Mapping[str, Any]) -> Predictor | None:
+def create_predictor(method: PersonalMethod, shared: Mapping[str, Any], outputs: Outputs | None) -> Predictor | None:
     """Return the function that runs a module for `method.predict`, or None if the module's output serves."""
     if type(method).predict is PersonalMethod.predict:
         return None
@@ -27,6 +28,9 @@ def create_predictor(method: PersonalMethod, shared: Mapping[str, Any]) -> Predi
             prediction = replace(recorder.record(lambda: module(x)), feature_layer=layer)
         tensors = {name: torch.tensor(array, device=x.device) for name, array in shared.items()}
         output: Tensor = method.predict(prediction, tensors)
+        are_logits = getattr(method, "_predicts_logits", False) and output is not prediction.output
+        if are_logits and outputs is not None and outputs.scale == "probabilities":
+            output = outputs.from_logits(output)
         return output
 
     return predict

@@ -17,7 +17,9 @@ from annotated_types import Ge, Le
 from fedsim.attacks.base import Attack, Attacker
 from fedsim.core import ClientData, ClientSetup, ServerContext, TargetSpec, rng
 from fedsim.core.contracts import Vector
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.row_blocks import Block
+from fedsim.core.server_context import predict_logits
 from fedsim.core.training_step import Tensor, TrainingStep
 
 EVALUATED_AT_ONCE = 2048
@@ -84,14 +86,15 @@ class Backdoor(Attack):
         """Return the share of the triggered test examples of other classes that get the target class."""
         test = data.test
         hits = 0
-        others = np.zeros(0, np.int64) if test is None else np.flatnonzero(np.asarray(test.y) != self.target)
+        labels = np.zeros(0, np.int64) if test is None else np.asarray(test.y)
+        others = np.flatnonzero((labels != self.target) & (labels != IGNORE_INDEX))
         if test is None or not len(others):
             return {}
         index, values = self._build_trigger(data)
         for first in range(0, len(others), EVALUATED_AT_ONCE):
             x = np.array(test.x[others[first : first + EVALUATED_AT_ONCE]])
             x[index] = values  # type: ignore[index]
-            outputs = server.predict(x).reshape(len(x), -1)
+            outputs = predict_logits(server, x)
             # A binary model may have a single logit.
             classes = outputs.argmax(dim=1) if outputs.shape[1] > 1 else (outputs[:, 0] > 0).long()
             hits += int((classes == self.target).sum())

@@ -30,7 +30,9 @@ class LabelFlip(Attack):
             yield "kind", "label_flip needs class labels, but the targets are numbers; choose another attack"
 
     def poison_batch(self, step: TrainingStep, x: Tensor, y: Tensor, setup: ClientSetup) -> tuple[Tensor, Tensor]:
-        """Reverse the labels, except the negative ones that mask tokens."""
+        """Reverse the labels, except the ignored ones. A one-hot row is reversed too."""
+        if setup.outputs is not None and setup.outputs.meaning == "distribution":
+            return x, y.flip(1)
         return x, y.where(y < 0, setup.data.num_classes - 1 - y)
 
     def forge(self, row: Vector, attacker: Attacker) -> Vector:

@@ -31,6 +31,7 @@ from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.data import ClientData
 from fedsim.core.errors import ScenarioError
 from fedsim.core.model_layout import Layout
+from fedsim.core.outputs import Outputs
 
 Shape = tuple[int, ...]
 _Ids = npt.NDArray[np.int64]
@@ -150,6 +151,7 @@ class ClientSetup:
     data : the clients' data, with `num_clients`, `num_classes`, `num_examples` and `input_shape`.
     create_initial_model : returns the initial global model, followed by its buffers.
     find_feature_shape : returns the shape of one example's features, given the name of their layer or None.
+    outputs : what the model's outputs stand for, with its `meaning` and `scale`. None if there is no model.
 
     Examples
     --------
@@ -162,6 +164,7 @@ class ClientSetup:
     data: ClientData = field(default=None, repr=False)  # type: ignore[assignment]  # A Flower app has its own data.
     create_initial_model: Callable[[], npt.NDArray[np.float32]] | None = field(default=None, repr=False)
     find_feature_shape: Callable[[str | None], Shape] | None = field(default=None, repr=False)
+    outputs: Outputs | None = field(default=None, repr=False)
 
     @property
     def has_model(self) -> bool:

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from fedsim.core import rng
 from fedsim.core.data import Examples
 from fedsim.core.model_layout import Layout
+from fedsim.core.outputs import Outputs
 from fedsim.core.training_step import Tensor
 
 Module = Any
@@ -159,3 +160,11 @@ _NO_MODEL = (
 )
 NO_SERVER = ServerContext()
 """The context of a call outside a run."""
+
+
+def predict_logits(server: ServerContext, x: npt.ArrayLike) -> Tensor:
+    """Return the global model's outputs as one row of logits for each example, whatever scale the loss takes."""
+    output = server.predict(x)
+    rows = output.reshape(len(output), -1)
+    outputs: Outputs | None = getattr(server.runner, "outputs", None)
+    return rows if outputs is None else outputs.to_logits(rows)

@@ -124,6 +124,12 @@ class TrainingStep(Prediction, Protocol):
     def replace_output(self, loss: Tensor, output: Tensor) -> Tensor:
         """Return `loss` with the task's loss taken at another output. What earlier hooks have added stays."""
 
+    def to_logits(self, output: Tensor) -> Tensor:
+        """Return a model's output as logits, also if the task's loss takes probabilities or their logarithms."""
+
+    def from_logits(self, logits: Tensor) -> Tensor:
+        """Return logits on the scale that the task's loss takes, for `replace_output` or `compute_loss`."""
+
     def complete(self, shared: Tensor, own: Tensor) -> Tensor:
         """Return a vector of the whole model: `shared` in the shared tensors, and `own` in any others."""
 

@@ -114,7 +114,7 @@ def get_display_name(name: str, metric: Metric | None = None) -> str:
 def get_metric_bounds(name: str) -> tuple[float, float]:
     """Return the least and the greatest value that a metric can have.
 
-    >>> get_metric_bounds("test_accuracy"), get_metric_bounds("test_loss"), get_metric_bounds("weight_bias")
+    >>> get_metric_bounds("test_accuracy"), get_metric_bounds("test_mse"), get_metric_bounds("weight_bias")
     ((0.0, 1.0), (0.0, inf), (-inf, inf))
     """
     return get_process_catalog().get_bounds(name)
@@ -125,8 +125,8 @@ def check_target_in_metric_range(name: str, target: float, catalog: MetricCatalo
 
     >>> check_target_in_metric_range("test_accuracy", 90)
     'test_accuracy is a fraction between 0 and 1, so it never reaches 90'
-    >>> check_target_in_metric_range("test_loss", -1)
-    'test_loss is never below 0, so it never reaches -1'
+    >>> check_target_in_metric_range("test_mse", -1)
+    'test_mse is never below 0, so it never reaches -1'
     >>> check_target_in_metric_range("test_accuracy", 0.9)
     """
     low, high = (catalog or get_process_catalog()).get_bounds(name)

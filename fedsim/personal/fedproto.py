@@ -53,6 +53,7 @@ class FedProto(PersonalMethod):
     paper_name: ClassVar[str] = "FedProto"
     patterns_replace_default: ClassVar[bool] = False
     lacks: ClassVar[dict[str, str]] = {"common_start": "has no global model"}
+    _predicts_logits: ClassVar[bool] = True
 
     method: Literal["fedproto"] = "fedproto"
     weight: Annotated[float, Ge(0)] = 1.0

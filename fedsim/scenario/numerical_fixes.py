@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
+from fedsim.attacks.backdoor import Backdoor
 from fedsim.compat.name_clashes import has_misread_field
 from fedsim.core import PeerRule, ScenarioError
 from fedsim.core.behaviors import CHANGES, Behaviors
@@ -28,7 +29,7 @@ from fedsim.scenario.checks.features import has_dropouts, has_ready_pace, list_t
 from fedsim.scenario.checks.idle_settings import find_zero_rate, walk_scenario
 from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
-from fedsim.scenario.client_hooks import list_client_hooks
+from fedsim.scenario.client_hooks import list_all_hooks, list_client_hooks
 from fedsim.scenario.misread_inputs import (
     classified_masks,
     filled_gaps_with_one_median,
@@ -49,6 +50,7 @@ from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import get_requested_device
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fednova import FedNova
+from fedsim.task.pytorch_losses import find_pytorch_loss
 
 
 def _is_fednova_without_plain_sgd(scenario: Scenario) -> bool:
@@ -237,7 +239,31 @@ def _could_wait_beyond_budget(scenario: Scenario) -> bool:
     return has_ready_pace(participation) or (scenario.buffered_server is not None and participation.kind != "full")
 
 
+def _misread_outputs(scenario: Scenario) -> bool:
+    pytorch = find_pytorch_loss(scenario.task and scenario.task.loss)
+    if pytorch is None:
+        return False
+    methods = {getattr(hook, "name", None) for hook in list_all_hooks(scenario) if not hook.has_no_hooks}
+    if pytorch.output_kind == "yes or no":
+        is_attacked = pytorch.scale == "probabilities" and isinstance(scenario.attack, Backdoor)
+        return is_attacked or "fedntd" in methods
+    is_unchanged = pytorch.scale == "log_probabilities" and bool(methods & {"fedlc", "fedrs"})
+    return is_unchanged or pytorch.scale == "log" or pytorch.name == "KLDivLoss"
+
+
+def _misread_unreduced_loss(scenario: Scenario) -> bool:
+    task = scenario.task
+    pytorch = getattr(task and task.loss, "_pytorch_loss", None)
+    if task is None or pytorch is None or not pytorch.is_unreduced:
+        return False
+    ignores_labels = pytorch.ignore_index is not None or task.ignore_index is not None
+    misread_scale = pytorch.scale == "log" or pytorch.name == "BCEWithLogitsLoss"
+    return ignores_labels or misread_scale
+
+
 IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
+    "reads_output_scale": _misread_outputs,
+    "translates_unreduced_losses": _misread_unreduced_loss,
     "finds_duration_units": misread_durations,
     "reads_times_like_column": misread_written_times,
     "knows_untrained_users": mistook_untrained_users,

@@ -16,14 +16,16 @@ from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.clients.training import Trainer
-from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
+from fedsim.core import ClientData, Examples, LocalTrainingConfig, TargetSpec, rng
 from fedsim.core.contracts import Parameters
 from fedsim.core.data import get_input_dtype
+from fedsim.core.outputs import Outputs
 from fedsim.data import Partitioned
 from fedsim.models import Model
 from fedsim.models.modules.input_output_hooks import keep_requested_outputs, keeping_all_outputs
 from fedsim.models.modules.trial_run import trial_run
 from fedsim.task import LearningTask
+from fedsim.task.outputs import get_outputs
 
 
 class _AnyDataEvaluator(Evaluator):
@@ -107,6 +109,13 @@ class ServerModel:
     def predict(self, model: Parameters, x: npt.ArrayLike) -> torch.Tensor:
         """Return the model's outputs."""
         return self._evaluator.predict(self._build_full_model(model), self._convert_inputs(x))
+
+    @property
+    def outputs(self) -> Outputs | None:
+        """What the outputs stand for, or None if a stored run's attack goes on taking them for logits."""
+        if self.task is None or self.task.loss is None or not self.work.rules.reads_output_scale:
+            return None
+        return get_outputs(self.task.loss, TargetSpec.from_data(self.data))
 
     def score(self, model: Parameters, examples: Examples) -> dict[str, float]:
         """Return the task's loss and metrics."""

@@ -18,7 +18,7 @@ from fedsim.task.whole_output import takes_whole_output
 
 _PLAIN_OPTIONS = {"ignore_index": -100, "reduction": "none", "label_smoothing": 0.0}
 _USES = {
-    **dict.fromkeys(("cross_entropy", "log_softmax", "softmax"), Outputs("class", "logits")),
+    **dict.fromkeys(("cross_entropy", "log_softmax", "softmax", "logsumexp"), Outputs("class", "logits")),
     **dict.fromkeys(("nll_loss", "kl_div"), Outputs("class", "log_probabilities")),
     **dict.fromkeys(("sigmoid", "log_sigmoid"), Outputs("labels", "logits")),
     "binary_cross_entropy": Outputs("labels", "probabilities"),
@@ -43,17 +43,19 @@ class _CallRecorder(TorchFunctionMode):
         return result
 
 
-def find_first_use(loss: Loss, output: Tensor, y: Tensor) -> Outputs | None:
+def find_use(loss: Loss, output: Tensor, y: Tensor) -> Outputs | None:
     """Return how a custom loss reads the outputs, if it passes them unchanged to a function that tells."""
     given = output if takes_whole_output(loss) else output.clone()
     # A call that fails tells as much, and the evaluator reports the failure.
     with suppress(Exception), _CallRecorder() as recorder:
         loss.compute_per_example(given, y.clone())
+    uses = []
     for function, arguments, options in recorder.attempts:
         use = _USES.get(getattr(function, "__name__", ""))
         if use is not None and arguments and _shares_memory(arguments[0], given):
-            return use if options.get("log_input", True) else Outputs("numbers", "linear")
-    return None
+            uses.append(use if options.get("log_input", True) else Outputs("numbers", "linear"))
+    # A loss of logits may call `nll_loss` only to pick the label's entry.
+    return min(uses, key=lambda use: use.scale != "logits", default=None)
 
 
 def _shares_memory(argument: object, output: Tensor) -> bool:

@@ -11,7 +11,7 @@ from fedsim.core import TargetSpec
 from fedsim.core.outputs import Meaning, Outputs, Scale
 from fedsim.task.last_layer import LastLayer, adds_up_to_one
 from fedsim.task.loss import Loss
-from fedsim.task.loss_detection import find_first_use
+from fedsim.task.loss_detection import find_use
 from fedsim.task.outputs import find_declared_scale, get_default_scale, read_declared_outputs
 from fedsim.task.shapes import fits_elementwise
 
@@ -45,7 +45,7 @@ def decide_outputs(
     meaning = _match_shapes(declared.meaning, targets, trial)
     if find_declared_scale(loss) is not None:
         return Outputs(meaning, declared.scale)
-    use = find_first_use(loss, trial.output, trial.y)
+    use = find_use(loss, trial.output, trial.y)
     scale = stated or (use and use.scale) or _SCALES.get(trial.find_last_layer())
     is_open = loss.model_output_kind == "any"
     if is_open and _compares_distributions(targets, trial, use):

@@ -37,7 +37,7 @@ class FedLC(LogitObjective):
 
     def adjust_loss(self, step: TrainingStep, loss: Tensor) -> Tensor:
         margins = self.tau * step.label_counts.float().clamp(min=1e-8) ** -0.25
-        return step.replace_output(loss, step.output - margins)
+        return step.replace_output(loss, step.from_logits(step.to_logits(step.output) - margins))
 
 
 FedLCFedAvg = add_to_fedavg(FedLC)

@@ -4,6 +4,8 @@ Lee et al., "Preservation of the global knowledge by not-true distillation in fe
 2106.03097. With o the logits and o_x those of the received model, both without the true class, and T = `temperature`:
 
     loss + beta T^2 KL(softmax(o_x / T) || softmax(o / T))
+
+With two classes, only one is not true, so the term is 0. fedsim then warns.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ class FedNTD(LogitObjective):
 
     paper_name: ClassVar[str] = "FedNTD"
     privacy_kinds = ("dp_sgd", "local", "central")
+    _min_classes: ClassVar[int] = 3
 
     name: Literal["fedntd"] = "fedntd"
     beta: Annotated[float, Ge(0)] = 1.0
@@ -40,8 +43,9 @@ class FedNTD(LogitObjective):
 
         classes = torch.arange(step.output.shape[1] - 1, device=step.y.device)
         not_true = classes + (classes >= step.y[:, None])
-        student = (step.output.gather(1, not_true) / self.temperature).log_softmax(1)
-        teacher = (step.forward_at(step.start).output.gather(1, not_true) / self.temperature).log_softmax(1)
+        student = (step.to_logits(step.output).gather(1, not_true) / self.temperature).log_softmax(1)
+        received = step.to_logits(step.forward_at(step.start).output)
+        teacher = (received.gather(1, not_true) / self.temperature).log_softmax(1)
         divergence = (teacher.exp() * (teacher - student)).sum(1).mean()
         return loss + self.beta * self.temperature**2 * divergence
 

@@ -5,7 +5,8 @@ the logits and n_c the number of the client's training examples of class c, the 
 
     alpha o_c  if n_c = 0,     o_c  otherwise
 
-The model must return logits. fedsim warns if it ends in `log_softmax`.
+The model must return logits, because a softmax loses their offset. fedsim refuses a loss that takes probabilities or
+their logarithms, and warns if the model ends in `log_softmax` under `cross_entropy`.
 
 The authors' code scales by alpha + (1 - alpha) n_c / max n instead, and fluke treats up to two examples as none.
 """
@@ -28,6 +29,7 @@ class FedRS(LogitObjective):
 
     paper_name: ClassVar[str] = "FedRS"
     privacy_kinds = ("local", "central")
+    _scales_logits: ClassVar[bool] = True
 
     name: Literal["fedrs"] = "fedrs"
     alpha: Annotated[float, Ge(0), Le(1)] = 0.5

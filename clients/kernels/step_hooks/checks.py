@@ -12,7 +12,9 @@ from torch import Tensor
 
 from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core.client_hooks import ClientHookInputs, ClientHooks, overrides
+from fedsim.core.data import TargetSpec
 from fedsim.core.errors import FedsimError
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, wrap_user_error
@@ -84,7 +86,7 @@ class HookMethod:
             raise self.reject(f"returned {what} with NaN or infinity", PluginNonFiniteError)
 
     def check_batch(
-        self, returned: Any, x: Tensor, y: Tensor, num_classes: int, *, must_be_finite: bool
+        self, returned: Any, x: Tensor, y: Tensor, targets: TargetSpec, *, must_be_finite: bool
     ) -> tuple[Tensor, Tensor]:
         """Return a batch that can replace (x, y). Only its length may differ."""
         if not isinstance(returned, tuple | list) or len(returned) != 2:
@@ -97,11 +99,12 @@ class HookMethod:
             if must_be_finite and new.is_floating_point():
                 self.check_finite(what, new)
         x, y = returned
-        if num_classes and count and y.ndim == 1:
-            labels = y.tolist()
-            if min(labels) < 0 or max(labels) >= num_classes:
+        if targets.num_classes and y.ndim == 1:
+            labels = set(y.tolist()).difference([IGNORE_INDEX] if targets.has_masked_targets else [])
+            if labels and (min(labels) < 0 or max(labels) >= targets.num_classes):
                 span = f"{min(labels)} to {max(labels)}"
-                raise self.reject(f"must return labels from 0 to {num_classes - 1}, but returned labels from {span}")
+                largest = targets.num_classes - 1
+                raise self.reject(f"must return labels from 0 to {largest}, but returned labels from {span}")
         return x.detach(), y.detach()
 
 

@@ -21,10 +21,13 @@ from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.data import TargetSpec
+from fedsim.core.outputs import Outputs
 from fedsim.models.modules.quiet_vmap import quiet_vmap
 from fedsim.plugins.randomness import get_random_generator_states
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
+from fedsim.task.outputs import get_outputs
 
 Positions = npt.NDArray[np.int64]
 
@@ -51,6 +54,16 @@ class StepHookRunner:
     is_custom: bool = False
     can_vmap: bool = False
     unused: frozenset[int] = frozenset()
+
+    @cached_property
+    def targets(self) -> TargetSpec:
+        """What the data's targets are."""
+        return TargetSpec.from_data(self.data)
+
+    @cached_property
+    def outputs(self) -> Outputs:
+        """What the module's outputs stand for."""
+        return get_outputs(self.loss, self.targets)
 
     @cached_property
     def recorder(self) -> LayerRecorder:

@@ -93,7 +93,7 @@ class Step:
                     returned,
                     self.x,
                     self.y,
-                    runner.data.num_classes,
+                    runner.targets,
                     must_be_finite=not runner.work.tolerates_nonfinite,
                 )
             self.x, self.y = returned
@@ -338,6 +338,12 @@ class Step:
         new = self.compute_loss(output, self.y)
         assert self.task_loss is not None, "only adjust_loss has an output"
         return new if loss is self.task_loss else loss - self.task_loss + new
+
+    def to_logits(self, output: Tensor) -> Tensor:
+        return self.lane.runner.outputs.to_logits(output)
+
+    def from_logits(self, logits: Tensor) -> Tensor:
+        return self.lane.runner.outputs.from_logits(logits)
 
     def complete(self, shared: Tensor, own: Tensor) -> Tensor:
         indices = self.lane.shared_indices

@@ -57,6 +57,7 @@ from fedsim.engine.experiment.async_arrival_schedule import build_arrival_schedu
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.engine.experiment.kept_updates import choose_max_update_age
 from fedsim.engine.experiment.message_sizes import build_message_account
+from fedsim.engine.experiment.output_checks import check_outputs
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.metrics import Fact
 from fedsim.metrics.measured.learning import LATEST
@@ -532,6 +533,7 @@ class Experiment:
             self.scenario, self.data, self.population.weights, self.task, self.device
         )
         if self.task is not None:
+            check_outputs(self.task_choice)
             # This explains a faulty model or loss better than building the trainer would.
             with self.task_choice.explaining_guess():
                 evaluator.check_model_and_loss()

@@ -57,6 +57,7 @@ METRICS = (
         "mean of the test losses of the clients' own models",
         "lower",
         PEERS,
+        signed=True,
         title="test loss, mean over nodes",
         shown_in=RESULT,
     ),

@@ -25,6 +25,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core import ClientHooks
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.training_step import TrainingStep
 from fedsim.participation.selection_round import Feedback, SelectionRound
 from fedsim.participation.selector import Selector
@@ -57,7 +58,7 @@ class OortState:
 
 @dataclass(frozen=True)
 class MeasureSquaredLosses(ClientHooks):
-    """Sums the squared losses of the examples in all batches."""
+    """Sums the squared losses of the examples in all batches. An ignored label has no loss, and does not count."""
 
     hook_order: ClassVar[int] = 1000  # After the hooks that change the batch.
     _only_measures: ClassVar[bool] = True
@@ -66,9 +67,10 @@ class MeasureSquaredLosses(ClientHooks):
     def adjust_batch(self, step: TrainingStep, x: Any, y: Any) -> tuple[Any, Any]:
         if len(x):
             losses = step.compute_example_losses(step.forward_at(step.params, x).output, y).double()
+            has_labels = y.ndim == 1 and not y.is_floating_point()
             # A diverging client must fail as it does without this hook.
             step.report(SQUARED_LOSSES, losses.square().sum().nan_to_num(0.0, 1e200))
-            step.report(EXAMPLES, len(x))
+            step.report(EXAMPLES, (y != IGNORE_INDEX).sum() if has_labels else len(x))
         return x, y
 
 

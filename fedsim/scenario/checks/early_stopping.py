@@ -19,6 +19,10 @@ def _is_task_metric(name: str) -> bool:
     return definition is not None and definition.when == ("task",)
 
 
+def _may_be_negative(task: LearningTask | None) -> bool:
+    return task is not None and task.loss is not None and task.loss.is_custom
+
+
 @register_check("stop")
 def check_early_stopping_metric(stop: EarlyStoppingConfig, task: LearningTask | None) -> ProblemIterator:
     """Check that the metric for early stopping is recorded, and that its thresholds can be reached."""
@@ -40,6 +44,8 @@ def check_early_stopping_metric(stop: EarlyStoppingConfig, task: LearningTask | 
         thresholds |= {("worse_than", str(k), "1"): value for k, (_, value) in enumerate(stop.worse_than or ())}
         for path, value in thresholds.items():
             range_error = check_target_in_metric_range(stop.metric, value)
+            if value < 0 and stop.metric in ("test_loss", "train_loss") and not _may_be_negative(task):
+                range_error = f"{stop.metric} is never below 0 under this loss, so it never reaches {value:g}"
             if range_error is not None:
                 yield ("stop", *path), range_error
 

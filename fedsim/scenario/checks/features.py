@@ -12,8 +12,9 @@ from functools import cached_property
 from inspect import signature
 from typing import Any
 
-from fedsim.core import ClientHooks, LocalTrainingConfig, Rule, Strategy
+from fedsim.core import ClientHooks, LocalTrainingConfig, Rule, Strategy, TargetSpec
 from fedsim.core.client_hooks import overrides
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
 from fedsim.core.personalization import PersonalMethod
@@ -28,6 +29,7 @@ from fedsim.participation.processes.trace import Trace, is_paced_by_training
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import Privacy
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
+from fedsim.task import LearningTask
 
 Key = tuple[str, ...]
 HUGE_VECTOR_SIZE = 1 << 40
@@ -67,6 +69,13 @@ class Feature:
     def sections(self) -> tuple[str, ...]:
         """The sections that `applies` reads."""
         return tuple(signature(self.applies).parameters)
+
+
+def _lacks_class_logits(task: LearningTask | None) -> bool:
+    loss = None if task is None else task.loss
+    if loss is None or (loss.is_custom and not get_behaviors().reads_output_scale):
+        return False
+    return loss.model_output_kind in ("numbers", "risk") or loss.find_target_mismatch(TargetSpec((), 3)) is not None
 
 
 def _get_correction(strategy: Strategy) -> Any:
@@ -342,13 +351,8 @@ CLIENT_FEATURES = (
         remedy="use a deeper model, such as mlp",
     ),
     Feature(
-        "the losses `bce`, `cox`, `dice`, `huber`, `mse` and `token_cross_entropy`",
-        lambda task: (
-            task
-            and task.loss
-            and not task.loss.is_custom
-            and task.loss.kind in ("bce", "cox", "dice", "huber", "mse", "token_cross_entropy")
-        ),
+        "a loss for binary labels, masks, numbers, risks or tokens, such as `bce` or `mse`",
+        _lacks_class_logits,
         lacks={"class_logits": "has other outputs"},
         name="the loss {task.loss.kind}",
     ),

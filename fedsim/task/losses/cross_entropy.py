@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
-from fedsim.task.class_options import ClassOptions
+from fedsim.task.class_options import ClassOptions, read_class_options
 from fedsim.task.loss import Loss, OutputKind
 
 if TYPE_CHECKING:
@@ -21,18 +22,32 @@ class CrossEntropy(ClassOptions, Loss):
     mean over the batch's pixels that `task.ignore_index` does not leave out.
     """
 
-    # These methods are those of the plain loss. With any option, `adapt_loss` chooses another form.
-
     kind: Literal["cross_entropy"] = "cross_entropy"
     model_output_kind: ClassVar[OutputKind] = "classes"
     default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
     has_analytic_gradient: ClassVar[bool] = True
 
+    @cached_property
+    def _weighted(self) -> Loss | None:
+        """The form that applies the options. A run uses it directly, and a subclass applies them itself."""
+        from fedsim.task.masked_losses import WeightedCrossEntropy
+
+        options = read_class_options(self) if type(self) is CrossEntropy else {}
+        return WeightedCrossEntropy(**options) if options else None
+
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the cross-entropy of each example, given logits (batch, classes) and labels (batch,)."""
         from torch.nn.functional import cross_entropy
 
+        if self._weighted is not None:
+            return self._weighted.compute_per_example(output, y)
         return cross_entropy(output, y, reduction="none")
+
+    def compute_example_weights(self, y: Tensor) -> Tensor:
+        """Return the weight of each example's class."""
+        return (
+            super().compute_example_weights(y) if self._weighted is None else self._weighted.compute_example_weights(y)
+        )
 
     def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that the model needs, which is the number of classes."""
@@ -57,12 +72,14 @@ class CrossEntropy(ClassOptions, Loss):
         """Return the mean loss of a batch as a scalar tensor."""
         from torch.nn.functional import cross_entropy
 
-        return cross_entropy(output, y)
+        return cross_entropy(output, y) if self._weighted is None else self._weighted.compute_batch_mean(output, y)
 
     def compute_weighted_loss_sum(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
         """Return the sum of the examples' cross-entropies, each multiplied by its weight in `scale`."""
         import torch
 
+        if self._weighted is not None:
+            return self._weighted.compute_weighted_loss_sum(output, y, scale)
         logs = torch.log_softmax(output, dim=1)
         # One-hot labels replace indexing, which has no deterministic backward pass on some GPUs.
         onehot = (y[:, None] == torch.arange(logs.shape[1], device=y.device)).to(logs.dtype)
@@ -87,6 +104,8 @@ class CrossEntropy(ClassOptions, Loss):
         """
         import torch
 
+        if self._weighted is not None:
+            return self._weighted.compute_loss_and_gradient(logits, bias, y, scale)
         # The class axis moves to the front, because a softmax over the first axis is vectorized and several times as
         # fast.
         front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (classes, clients, batch)

@@ -1,0 +1,107 @@
+"""Check before training that the model, the loss and the methods agree on what the outputs stand for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fedsim.core import ClientHooks, ScenarioError, TargetSpec
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.needs import NEEDS, collect_needs
+from fedsim.core.strategy_traits import read_traits
+from fedsim.engine.experiment.task_choice import TaskChoice
+from fedsim.scenario import Scenario
+from fedsim.scenario.client_hooks import list_all_hooks
+from fedsim.task.last_layer import adds_up_to_one
+from fedsim.task.outputs import find_declared_scale, get_outputs
+from fedsim.task.pytorch_losses import find_pytorch_loss
+from fedsim.task.scale_check import explain_contradiction
+
+
+def check_outputs(choice: TaskChoice) -> None:
+    """Raise ScenarioError if training would fail on the outputs, or a method would have no effect."""
+    if is_loading_saved_scenario():
+        return
+    loss = choice.loss
+    outputs = choice.outputs
+    scenario = choice.scenario
+    if outputs.scale == "probabilities" and (text := _explain_contradiction(choice)) and _rejects_outputs(choice):
+        raise ScenarioError(f"task.loss: {text}")
+    # Which loss a run uses can depend on the data.
+    if read_traits(scenario.strategy).needs_fisher and not loss.supports_fisher_information:
+        name = read_traits(scenario.strategy).name
+        text = f"{name} needs Fisher information, which the loss {loss.kind} does not define"
+        raise ScenarioError(f"task.loss: {text}; use another strategy")
+    targets = TargetSpec.from_data(choice.data)
+    for key, name, method in _list_logit_readers(scenario):
+        if outputs.meaning == "labels" and not targets.shape:
+            text = f"{name} needs {NEEDS['class_logits']}, but the model has one output for two classes"
+            raise ScenarioError(f"{key}: {text}; give it two outputs, and a loss such as cross_entropy")
+        if _scales_logits(method) and outputs.meaning == "class" and outputs.scale != "logits":
+            text = f"{name} scales the logits, which cannot be recovered from the model's {outputs.scale}"
+            raise ScenarioError(f"{key}: {text}; remove the model's last softmax, and use cross_entropy")
+
+
+def find_output_warnings(choice: TaskChoice) -> Iterator[tuple[str, str]]:
+    """Yield (scenario key, warning) for outputs that train, but not as the user is likely to expect."""
+    if text := _explain_contradiction(choice):
+        yield "task.loss", text
+    if choice.outputs.meaning == "distribution" and not _has_distributions(choice):
+        text = "reads each target as the probabilities of classes, but they do not add up to 1"
+        yield "task.loss", f"{text}, and accuracy counts only the largest; for several labels, use bce"
+    for key, name, method in _list_logit_readers(choice.scenario):
+        if choice.data.num_classes < getattr(method, "_min_classes", 0):
+            yield key, f"{name} has no effect with {choice.data.num_classes} classes, so the run is as without it"
+        if _scales_logits(method) and choice.trial.find_last_layer(choice.loss) == "log_softmax":
+            cause = f"{name} scales logits, but the model ends in log_softmax, so it raises the missing classes"
+            yield key, f"{cause}; remove the log_softmax, and use cross_entropy"
+
+
+def find_stored_output_warnings(choice: TaskChoice) -> Iterator[str]:
+    """Yield a warning if a stored run misreads its outputs, and its settings alone do not show that."""
+    outputs = choice.outputs
+    if outputs == get_outputs(choice.loss, TargetSpec.from_data(choice.data)):
+        return
+    is_own = find_declared_scale(choice.loss) is None
+    are_logits = outputs.scale == "logits" and outputs.meaning != "numbers"
+    if outputs.scale == "log_probabilities" and outputs.has_classes:
+        are_logits = not any(_list_logit_readers(choice.scenario))
+    if outputs.meaning == "distribution" or (is_own and not are_logits and outputs.scale != "linear"):
+        yield (
+            f"this run began before release 0.12, and does not read its outputs as {outputs.meaning} on the scale "
+            f"{outputs.scale}, so its built-in metrics and local objectives may be wrong; start a new run"
+        )
+
+
+def _explain_contradiction(choice: TaskChoice) -> str | None:
+    if choice.outputs.scale == "linear":
+        return None
+    return explain_contradiction(choice.loss, choice.outputs, choice.trial.find_last_layer(choice.loss))
+
+
+def _rejects_outputs(choice: TaskChoice) -> bool:
+    """Return whether a loss of probabilities fails on the model's outputs, at the latest after one step."""
+    if not choice.trial.has_own_model:
+        return True
+    output = choice.run_model(choice.loss)
+    return output is not None and bool(((output < 0) | (output > 1)).any())
+
+
+def _has_distributions(choice: TaskChoice) -> bool:
+    y = choice.trial.sampled_targets
+    pytorch = find_pytorch_loss(choice.loss)
+    return adds_up_to_one(y.exp() if pytorch is not None and getattr(pytorch.module, "log_target", False) else y)
+
+
+def _scales_logits(method: object) -> bool:
+    return getattr(method, "_scales_logits", False)
+
+
+def _list_logit_readers(scenario: Scenario) -> Iterator[tuple[str, str, object]]:
+    """Yield the key, the name and the object of each active method that needs a logit for each class."""
+    hooks: Sequence[ClientHooks] = list_all_hooks(scenario)
+    for hook in hooks:
+        if not hook.has_no_hooks and "class_logits" in collect_needs(hook):
+            key = "client.objective" if hook == scenario.client.objective else "strategy.name"
+            yield key, getattr(hook, "name", None) or type(hook).__name__, hook
+    if scenario.personal is not None and "class_logits" in collect_needs(scenario.personal):
+        yield "personal", scenario.personal.method, scenario.personal
