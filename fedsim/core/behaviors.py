@@ -88,6 +88,12 @@ class Behaviors:
     carries_readings_forward: bool = since(
         "0.9", "With `window`, `missing: impute` carries the last reading forward, instead of using one median for all."
     )
+    keeps_unknown_labels: bool = since(
+        "0.12", "Under `task.ignore_index`, a row that lacks some of its labels trains on the others."
+    )
+    fits_without_held_out_clients: bool = since(
+        "0.12", "The clients of `evaluate.held_out` shape no scaling, imputed value or category."
+    )
 
     # Reading images and arrays
     ignores_masked_targets: bool = since("0.3", "Losses and metrics ignore a target of -100, as in PyTorch.")
@@ -167,6 +173,7 @@ class Behaviors:
     knows_untrained_users: bool = since(
         "0.11", "A file may name users without a training row, and neither they nor `validation` change its reading."
     )
+    knows_parts_of_logs: bool = since("0.12", "The files into which Spark or pyarrow has split a log are no devices.")
     keeps_time_budget: bool = since(
         "0.11", "No round starts after `stop.max_virtual_s`, even if the server has waited for clients."
     )

@@ -23,6 +23,7 @@ from fedsim.core import Examples, ScenarioError, rng
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.data.example_reader import ExampleReader
 from fedsim.data.feature_shift import FeatureShift
+from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import GivenArrays, Partitioned
 from fedsim.data.partitions.assignment import Ints
@@ -249,7 +250,7 @@ def attach_lazy_example_reader(
     shape = (1, *shape) if first.ndim == 0 or given.has_added_axis else shape
     x = LazyArray(reader, rows, first.shape, shape, dtype, seed, move_channels, divisor)
     if normalise is not None:
-        x = _normalize_channels(x, normalise, numbered.order, axis=int(series == "series"))
+        x = _normalize_channels(x, normalise, list_fitting_rows(numbered), axis=int(series == "series"))
     y = numbered.y
     y_test = numbered.test.y
     if numbered.shift is not None:

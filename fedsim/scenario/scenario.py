@@ -33,6 +33,7 @@ from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import AnyPrivacy, ClientSidePrivacy, Privacy
 from fedsim.scenario.card import Card
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch
+from fedsim.scenario.data_use import reading_data_for
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.history import History
 from fedsim.scenario.section_types import DataSection, ModelSection
@@ -321,17 +322,18 @@ class Scenario:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
         loaded: ClientData
         validation = self.validation
-        if isinstance(self.data, Table):
-            from fedsim.data.reading.table_loading import load_table
-            from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
+        with reading_data_for(self.task, self.evaluate.held_out, self.seed):
+            if isinstance(self.data, Table):
+                from fedsim.data.reading.table_loading import load_table
+                from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
 
-            if validation is not None and (splits_by_time(self.data) or has_pooled_split(self.data)):
-                loaded = load_table(self.data, self.seed, self.folder, self.loss_target_kind, validation)
-                validation = None
+                if validation is not None and (splits_by_time(self.data) or has_pooled_split(self.data)):
+                    loaded = load_table(self.data, self.seed, self.folder, self.loss_target_kind, validation)
+                    validation = None
+                else:
+                    loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
             else:
-                loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
-        else:
-            loaded = self.data.load(self.seed, self.folder)
+                loaded = self.data.load(self.seed, self.folder)
         if isinstance(loaded, Partitioned):
             loaded.check_shift()
         if validation is not None:

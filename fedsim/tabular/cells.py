@@ -27,6 +27,7 @@ from fedsim.tabular.header import (
     strip_and_normalize_unicode,
 )
 from fedsim.tabular.json_rows import find_comment_lines
+from fedsim.tabular.patterns import match_pattern
 from fedsim.tabular.quoting import DelimitedBody
 from fedsim.tabular.row_readers import LINE, FloatCell, Record, is_blank_row
 from fedsim.tabular.skipped_rows import RowFilter
@@ -98,6 +99,15 @@ def find_matching_columns(names: Sequence[str], name: str) -> list[int]:
     key = normalize_column_name(name)
     exact = [index for index, column in enumerate(names) if column == name]
     return exact or [index for index, column in enumerate(names) if column and normalize_column_name(column) == key]
+
+
+def select_columns(names: Sequence[str], name: str) -> list[int]:
+    """Return the columns with this name, or else those that it matches as a pattern.
+
+    >>> select_columns(["a*b", "a:b"], "a*b"), select_columns(["a*b", "a:b"], "a*")
+    ([0], [0, 1])
+    """
+    return find_matching_columns(names, name) or match_pattern(names, name)
 
 
 def read_cells(
@@ -357,7 +367,7 @@ def _count_summary_rows(cells: TableCells, expected: Sequence[str]) -> int:
     if not get_behaviors().skips_summary_rows:
         last_chunk = get_last_rows((total - 1) % _count_rows_per_chunk(len(cells.names)) + 1)
         return int(skipped_rows.has_totals_row_as_in_0_3(last_chunk))
-    labels = find_matching_columns(cells.names, expected[0]) if len(expected) == 1 else []
+    labels = select_columns(cells.names, expected[0]) if len(expected) == 1 else []
     return skipped_rows.count_summary_rows(cells.columns, get_last_rows(skipped_rows.MAX_SUMMARY_ROWS), labels)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -14,6 +14,11 @@ TABLE_SUFFIX = re.compile(
 )
 _PARQUET = re.compile(r"(?i)\.(parquet|pq)$")
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+_WRITERS_RECORDS = ("_SUCCESS", "_metadata", "_common_metadata")
+_PART = re.compile(r"part[-.]\d+[-.]")
+"""The start of the names that Spark, Dask and pyarrow give. A user may also number clients in this way."""
+_GENERATED_PART = re.compile(r"part-\d{5}-|[0-9a-f]{32}-\d+\.parquet")
+"""The same with a random ID, which no user would write."""
 _NO_DATA = re.compile(r"(?i)\.|~\$|__MACOSX|(readme|licen[cs]e|thumbs|desktop(?=\.ini))\b")
 
 
@@ -62,9 +67,24 @@ def describe_unread_parts(folder: Path) -> str | None:
     others = sorted(
         path.relative_to(folder).as_posix()
         for path in entries
-        if path not in read and path.name not in ("_SUCCESS", "_metadata", "_common_metadata")
+        if path not in read and path.name not in _WRITERS_RECORDS
     )
     return f"not read, because they are no parts of the table: {join_names_for_message(others)}" if others else None
+
+
+def are_named_like_parts(files: Sequence[Path]) -> bool:
+    """Return whether the files of a folder may be parts of one table.
+
+    >>> are_named_like_parts([Path("part.0.parquet")]), are_named_like_parts([Path("participant-0.csv")])
+    (True, False)
+    """
+    return all(_PART.match(file.name) or _GENERATED_PART.match(file.name) for file in files)
+
+
+def are_surely_parts(files: Sequence[Path]) -> bool:
+    """Return whether the files of a folder have the names, or the records, that only the writer of a table leaves."""
+    has_records = any((files[0].parent / name).is_file() for name in _WRITERS_RECORDS)
+    return all(_GENERATED_PART.match(file.name) for file in files) or (has_records and are_named_like_parts(files))
 
 
 def name_client(path: Path) -> str:
@@ -74,5 +94,7 @@ def name_client(path: Path) -> str:
 
 def describe_other_entries(folder: Path) -> str | None:
     """Return a warning if a folder holds more than tables."""
-    others = sorted(path.name for path in {*_list_entries(folder)} - {*list_table_files(folder)})
+    others = sorted(
+        {path.name for path in {*_list_entries(folder)} - {*list_table_files(folder)}} - {*_WRITERS_RECORDS}
+    )
     return f"not read, because they are no table files: {join_names_for_message(others)}" if others else None

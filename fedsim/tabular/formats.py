@@ -65,6 +65,8 @@ def list_table_format_candidates(path: Path, dialect: TableFormatOptions = AUTO_
         return [TableFormatCandidate(one.rows.__iter__, sheet=name, worksheet=one) for name, one in sheets.items()]
     if dialect.sheet is not None:
         raise ReadError(path, "is not an Excel workbook; remove `sheet`", option="sheet")
+    if content.startswith(b"\x93NUMPY"):
+        raise ReadError(path, "is a NumPy array, and no table; save it as CSV, for example with `numpy.savetxt`")
     text = decode(content, path, dialect.encoding)
     if "\x00" in text:
         raise ReadError(path, "is not a text file")

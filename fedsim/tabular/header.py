@@ -12,7 +12,9 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import chain
 
+from fedsim.tabular.patterns import is_pattern, match_pattern
 from fedsim.tabular.row_readers import Record, is_blank_row
 
 SAMPLE_ROWS = 200
@@ -94,7 +96,7 @@ def is_comment_row(cells: list[str], width: int) -> bool:
 
 
 def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeader | None:
-    """Find a table's header: the first row with the `expected` column names, or else the likeliest row.
+    """Find a table's header: the first row with the `expected` column names or patterns, or else the likeliest row.
 
     Return None if all rows are blank.
     """
@@ -102,12 +104,10 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeade
     if not rows:
         return None
     wanted = {normalize_column_name(name) for name in expected}
-    for index, cells in rows:
-        if (
-            wanted <= set(map(normalize_column_name, cells))
-            and _count_nonempty_cells(cells) > 1
-            and _are_rows_titles_or_comments(sample[:index], cells)
-        ):
+    named = (row for row in rows if wanted <= set(map(normalize_column_name, row[1])))
+    matched = (row for row in rows if all(match_pattern([*map(str.strip, row[1])], name) for name in expected))
+    for index, cells in chain(named, matched if any(map(is_pattern, expected)) else ()):
+        if _count_nonempty_cells(cells) > 1 and _are_rows_titles_or_comments(sample[:index], cells):
             header = _build_header(sample, index, cells, is_match=True)
             if header.regularity or not cells[0].startswith("#"):
                 return header

@@ -10,6 +10,7 @@ from fedsim.scenario import find_warnings, load
 from fedsim.scenario.checks.warnings import explain_equal_client_weights
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
+NEEDS_DOWNLOAD = SCENARIOS / "traces/extrasensory.yaml"
 QUICKSTART = SCENARIOS / "quickstart.yaml"
 
 
@@ -48,7 +49,7 @@ def test_a_table_of_clients_takes_the_column_names_of_a_log(tmp_path):
 
 @pytest.mark.slow
 def test_no_shipped_scenario_gets_the_note_on_weights():
-    for path in {*SCENARIOS.rglob("*.yaml")} - {*SCENARIOS.glob("cards/**/*.yaml")}:
+    for path in {*SCENARIOS.rglob("*.yaml")} - {*SCENARIOS.glob("cards/**/*.yaml"), NEEDS_DOWNLOAD}:
         scenario = load(path)
         sizes = scenario.data.load(scenario.seed, scenario.folder).num_examples
         assert explain_equal_client_weights(scenario, sizes) is None, path

@@ -172,7 +172,11 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     else:
         typer.echo(f"features    {shape} {'int64' if targets.has_integer_inputs else 'float32'}")
     if isinstance(scenario.data, Table):
-        names, others = scenario.data.list_used_columns(scenario.folder)
+        if isinstance(dataset, EncodedTable):
+            names = tuple(encoding.column for encoding in dataset.encodings)
+            others = dict(dataset.unused_columns)
+        else:
+            names, others = scenario.data.list_used_columns(scenario.folder)
         typer.echo(f"columns     {join_names_for_message(names)}")
         if others:
             typer.echo(

@@ -24,7 +24,7 @@ from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import list_labels, list_time_columns
 from fedsim.plugins.dataset_hash import is_dataframe
-from fedsim.tabular.cells import find_matching_columns
+from fedsim.tabular.cells import find_matching_columns, select_columns
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.header import strip_and_normalize_unicode
@@ -72,7 +72,8 @@ def _open_file(path: Path, options: TableOptions, wanted: Sequence[str]) -> Tabl
         return read(options.columns)
     except ReadError:
         with suppress(ReadError):
-            return read([name for name in options.columns if name in wanted or name not in list_labels(options)])
+            labels = {index for name in list_labels(options) for index in select_columns(options.columns, name)}
+            return read([name for index, name in enumerate(options.columns) if name in wanted or index not in labels])
         raise
 
 

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from annotated_types import Gt, MinLen
 
 from fedsim.core import Examples, ScenarioError
+from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Features, Partitioned, standardize_features
 
 Vector = npt.NDArray[np.float64]
@@ -55,7 +56,8 @@ def normalize_data(data: Partitioned, normalization: Normalization, layout: str 
 
     A channel is an entry on an example's first axis: a color of an image, or one feature of a vector. `normalization`
     either gives the mean and standard deviation, or is "channel". With "channel", both are computed over the training
-    examples of all clients (the variance has the denominator n). A constant channel is divided by 1.
+    examples of the clients that are not held out (the variance has the denominator n).
+    A constant channel is divided by 1.
     With the layout `series`, the channels are the sensors on the last axis.
 
     Raises
@@ -71,7 +73,7 @@ def normalize_data(data: Partitioned, normalization: Normalization, layout: str 
     if isinstance(normalization, ChannelStatistics):
         mean, std = normalization.to_arrays(channels)
     else:
-        mean, std = compute_channel_statistics(x, data.order, data.divisor)
+        mean, std = compute_channel_statistics(x, list_fitting_rows(data), data.divisor)
     shape = (1, channels) if layout == "series" else (channels, *[1] * (len(data.input_shape) - 1))
     shift, scale = (values.astype(np.float32).reshape(shape) for values in (mean, std))
     test = data.test
@@ -92,7 +94,10 @@ def compute_channel_statistics(x: Features, order: npt.NDArray[np.int64], diviso
         sums = np.zeros(channels)
         for first in range(0, len(order), _CHUNK_ROWS):
             rows = x[order[first : first + _CHUNK_ROWS]].astype(np.float64).reshape(-1, channels, x[0].size // channels)
-            sums += ((rows / divisor - center[:, None]) ** power).sum(axis=(0, 2))
+            rows /= divisor
+            rows -= center[:, None]
+            rows **= power
+            sums += rows.sum(axis=(0, 2))
         return sums
 
     mean = sum_powers(np.zeros(channels), 1) / count

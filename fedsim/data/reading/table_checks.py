@@ -22,13 +22,16 @@ from fedsim.data.reading.table_columns import (
     ParsedTable,
     has_mostly_distinct_values,
 )
+from fedsim.data.reading.table_encoding import describe_untrained_features, drop_untrained_features
 from fedsim.data.reading.table_folder import TABLE_SUFFIX
 from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_table
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
+    has_one_hot_label,
     is_forecast,
+    list_excluded,
     list_labels,
     list_named_features,
     list_time_columns,
@@ -122,8 +125,10 @@ def _find_text_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
         yield "response" if config.response is None else "prompt", f"is required together with `{keys[0]}`"
     elif config.text is None and config.label is not None:
         yield "label", "cannot be combined with `response`, which is already the target; remove `label`"
-    elif len(list_labels(config)) > 1:
+    elif len(list_labels(config)) > 1 and not has_one_hot_label(config):
         yield "label", "must be one column if the input is text"
+    if list_excluded(config):
+        yield "exclude", f"applies to columns of features, but the input is the text in `{keys[0]}`; remove `exclude`"
     for key in ("features", "divide_by", "normalise", "window", "scale_label"):
         if getattr(config, key):
             yield (
@@ -175,10 +180,14 @@ def find_table_warnings(
             yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
         label = table.label
         table, split = split_table(config, table, seed, folder, answers, None)
+        table, untrained = drop_untrained_features(table, split, list_named_features(config))
+        if untrained:
+            table.announced.update(untrained)
+            yield "features", describe_untrained_features(untrained)
         yield from find_test_set_warnings(config, table, split)
         if config.window is not None:
             yield from _find_window_warnings(config, table, split)
-        if len(list_labels(config)) != 1:
+        if config.label is None or table.more_labels:
             return
         if label.texts is None and answers is None and not predicts_numbers(config, table, answers):
             count = len(np.unique(label.values))
@@ -202,7 +211,7 @@ def _find_window_warnings(config: TableOptions, table: ParsedTable, split: Parti
     if carries_readings(config):
         yield from _find_gap_warnings(table, split)
     features = {feature.name for feature in table.features}
-    if is_forecast(config) and (unseen := [repr(label.name) for label in table.labels if label.name not in features]):
+    if is_forecast(config) and (unseen := [repr(name) for name in table.label_columns if name not in features]):
         problem = f"the model cannot see the past of the label {join_names_for_message(unseen)}"
         yield "features", f"{problem}, so it may lose to repeating the last value; list the label in `features`"
     if config.test_path is not None and table.client is not None and table.test_clients is None:

@@ -17,9 +17,11 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import MAX_LISTED_NAMES, join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
+from fedsim.data.reading.revealed_labels import describe_labels_among_features, describe_one_hot_features
 from fedsim.data.reading.table_codes import blank_codes, find_likely_codes
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
@@ -29,16 +31,18 @@ from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.tabular.cells import SPACES_HINT, find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text
+from fedsim.tabular.patterns import is_pattern, match_pattern
 from fedsim.tabular.skipped_rows import SUMMARY_NAME
 from fedsim.tabular.text_column import TextColumn
 
 Ints = npt.NDArray[np.int64]
 
+FILE_COLUMN = "(file name)"
+"""The column that is added to a folder's table, and serves as its `client`."""
 MAX_CATEGORIES = 1_000
 """The largest number of distinct values in a column that is one-hot encoded."""
 MAX_NUMERIC_CATEGORIES = 20
 """A column of numbers with at most this many distinct values may hold categories."""
-"""The maximum number of column names or labels that an error message lists."""
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
 """A number with a percent or currency sign, or a negative number as accountants write it."""
 _ID_NAME = re.compile(r"(?i:(^|[\s_.-])(id|index|row|no|nr)|^#)$|[a-z]I[dD]$")
@@ -119,6 +123,8 @@ class ParsedTable:
     times : each row's time, if a column gives it.
     written_time : one of these times, as the file writes it.
     test_only_users : the client IDs that only the test file has.
+    label_columns : the names of the file's columns that make up the target.
+    announced : the features for whose lack of training values a warning has been given.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -139,6 +145,8 @@ class ParsedTable:
     times: Vector | None = None
     written_time: str = ""
     test_only_users: tuple[str, ...] = ()
+    label_columns: tuple[str, ...] = ()
+    announced: set[str] = field(default_factory=set)
 
     @property
     def labels(self) -> tuple[LabelColumn, ...]:
@@ -193,6 +201,17 @@ def find_column(file: TableFile, name: str, key: str) -> int:
     return matches[0]
 
 
+def find_columns(file: TableFile, name: str, key: str) -> list[int]:
+    """Return the column with this name, or else those that it matches as a pattern. Raise ColumnError for none."""
+    if not is_pattern(name) or find_matching_columns(file.names, name):
+        return [find_column(file, name, key)]
+    matches = match_pattern([column if column != FILE_COLUMN else "" for column in file.names], name)
+    if not matches:
+        names = join_names_for_message([column[:40] for column in file.names])
+        raise ColumnError(key, f"no column of {file.path} matches {name!r}; it has {names}{file.header_hint}")
+    return [find_column(file, file.names[index], key) for index in matches]
+
+
 @dataclass
 class TableParser:
     """Parses a table file, and optionally a test file, into features, labels and client ids.
@@ -206,6 +225,7 @@ class TableParser:
     time : how to sort the rows, if they are a time series.
     is_forecast : whether the labels lie after the inputs, and so may be features too.
     keeps_unlabeled_rows : whether a row without a label remains, as an input of windows.
+    allows_unknown_targets : whether a row remains if only some of its labels are missing.
     """
 
     files: Sequence[TableFile]
@@ -219,6 +239,9 @@ class TableParser:
     is_forecast: bool = False
     keeps_unlabeled_rows: bool = False
     missing_values: Sequence[float | str] | None = None
+    exclude: Sequence[str] = ()
+    has_one_hot_label: bool = False
+    allows_unknown_targets: bool = False
     _warnings: list[tuple[str, str]] = field(default_factory=list)
     _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
     _average: Callable[[Vector], Vector] | None = None
@@ -229,7 +252,7 @@ class TableParser:
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
         main = self.files[0]
-        label_indices = [find_column(main, name, "label") for name in self.labels]
+        label_indices = self._find_labels()
         client_index = None if self.client is None else find_column(main, self.client, "client")
         for key, file in zip(("path", "test_path"), self.files, strict=False):
             if not file.num_rows:
@@ -256,6 +279,8 @@ class TableParser:
             others = [index for index in range(len(main.names)) if index not in (*label_indices, client_index)]
             owners = None if client is None else client.values
             sorted_by = find_time_column(main, others, numbers, owners if order is None else order.recordings)
+        if self.allows_unknown_targets and len(labels) > 1:
+            labels = _mark_unknown_targets(labels)
         keep = self._select_complete_rows(features, labels, client, order)
         if self.keeps_unlabeled_rows:
             labels = [_mark_missing_labels(label, keep) for label in labels]
@@ -275,6 +300,7 @@ class TableParser:
             times=self._times,
             written_time=self._written_time,
             test_only_users=self._list_test_only_users(client, test_clients),
+            label_columns=tuple(main.names[index] for index in label_indices),
             has_final_semicolons=any(file.has_final_semicolons for file in self.files),
         )
         rows = np.flatnonzero(keep)
@@ -284,8 +310,32 @@ class TableParser:
         elif not keep.all():
             table = table.take(rows)
         if not self.is_forecast:
-            self._check_one_hot_label(table.label, table.features)
+            self._warn_about_revealed_labels(table)
         return replace(table, warnings=tuple(self._warnings))
+
+    def _find_labels(self) -> list[int]:
+        """Return the label columns. A pattern passes over those that are already listed or have another role."""
+        main = self.files[0]
+        time = self.time or TimeOptions()
+        others = filter(None, (self.client, time.recording, *time.columns, *self.texts.values()))
+        taken = {index for name in others for index in find_matching_columns(main.names, name)}
+        indices: list[int] = []
+        named: list[int] = []
+        for name in self.labels:
+            found = find_columns(main, name, "label")
+            if find_matching_columns(main.names, name):
+                named += found
+            elif not (found := [index for index in found if index not in taken]):
+                raise ColumnError("label", f"{name} matches only the client id, the time or a text input; correct it")
+            indices += found
+        if len(set(named)) < len(named):
+            raise ColumnError("label", "lists a column twice; remove the duplicate")
+        indices = list(dict.fromkeys(indices))
+        if self.has_one_hot_label and len(indices) < 2:
+            raise ColumnError("one_hot_label", "needs a column for each class; list at least two in `label`")
+        if self.texts and len(indices) > 1 and not self.has_one_hot_label:
+            raise ColumnError("label", "must be one column if the input is text")
+        return indices
 
     def _parse_inputs(
         self, labels: Sequence[int], client: int | None, ordering: set[int | None]
@@ -297,7 +347,7 @@ class TableParser:
             taken = {client} if self.is_forecast else {*labels, client}
         elif self.is_forecast and taken >= set(range(len(names))):
             taken = {client, *ordering}
-        features, dropped = (self._read_text_columns if self.texts else self._select_features)(taken)
+        features, dropped = self._read_text_columns(taken) if self.texts else self._select_features(taken, ordering)
         for index in {*labels, *ordering}:
             if index is not None:
                 dropped.pop(names[index], None)
@@ -455,24 +505,26 @@ class TableParser:
             features.append(FeatureColumn(main.names[index], values, texts))
         return features, {name: "not named" for index, name in enumerate(main.names) if index not in taken}
 
-    def _select_features(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
+    def _select_features(
+        self, taken: set[int | None], ordering: set[int | None]
+    ) -> tuple[list[FeatureColumn], dict[str, str]]:
         """Return the table's feature columns, and for each unused column the reason why it is not used."""
         main = self.files[0]
         others = [index for index in range(len(main.names)) if index not in taken]
+        excluded = {index for name in self.exclude for index in find_columns(main, name, "exclude")}
         if isinstance(self.features, tuple):
-            features = []
-            for position, name in enumerate(self.features):
-                key = f"features.{position}"
-                index = find_column(main, name, key)
-                if index not in others:
-                    raise ColumnError(key, f"{name} is already used as the label, the client id or a feature")
-                others.remove(index)
-                features.append(self._parse_feature(self._read_values(index), key))
-            return features, {main.names[index]: "not among `features`" for index in others}
+            keys = self._list_features(self.features, others, ordering)
+        else:
+            keys = dict.fromkeys(others, "path")
         features = []
         dropped: dict[str, str] = {}
-        for index in others:
+        for index, key in keys.items():
             name = main.names[index]
+            if index in excluded:
+                continue
+            if key != "path":
+                features.append(self._parse_feature(self._read_values(index), key))
+                continue
             find_column(main, name, "path")  # Rejects a name that occurs twice.
             column = self._blank_codes(main.column(index))
             if not column.is_text.any() and np.isnan(column.values).all():
@@ -484,10 +536,10 @@ class TableParser:
             ):
                 dropped[name] = f"text, as {_quote_cell_for_message(column, int(column.is_text.argmax()))}"
             else:
-                features.append(
-                    self._parse_feature(column if len(self.files) == 1 else self._read_values(index), "path")
-                )
+                features.append(self._parse_feature(column if len(self.files) == 1 else self._read_values(index), key))
         advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
+        if not features and excluded & keys.keys():
+            raise ColumnError("exclude", f"leaves no feature in {main.path}; exclude fewer columns")
         if not features:
             raise ColumnError(
                 "features", f"{main.path} has no column of numbers besides {', '.join(self.labels)}; {advice}"
@@ -496,7 +548,27 @@ class TableParser:
             names = ", ".join(f"{name} ({reason})" for name, reason in dropped.items())
             has_text = any(reason.startswith("text") for reason in dropped.values())
             self._warnings.append(("features", f"columns not used: {names}" + (f"; {advice}" if has_text else "")))
+        for index in others:
+            if index in excluded or index not in keys:
+                dropped[main.names[index]] = "in `exclude`" if index in excluded else "not among `features`"
         return features, dropped
+
+    def _list_features(self, names: Sequence[str], free: Sequence[int], ordering: set[int | None]) -> dict[int, str]:
+        """Return the listed columns in order, each with its key. That is `path` if only a pattern matches it."""
+        main = self.files[0]
+        keys: dict[int, str] = {}
+        for position, name in enumerate(names):
+            key = f"features.{position}"
+            indices = find_columns(main, name, key)
+            if not find_matching_columns(main.names, name):
+                if not (usable := [index for index in indices if index in free and index not in ordering]):
+                    raise ColumnError(key, f"{name} matches only the label, the client id or the time; remove it")
+                keys |= {index: "path" for index in usable if index not in keys}
+            elif indices[0] not in free or keys.get(indices[0], "path") != "path":
+                raise ColumnError(key, f"{name} is already used as the label, the client id or a feature")
+            else:
+                keys[indices[0]] = key
+        return keys
 
     def _describe_text_in_numeric_column(self, column: TableColumn) -> str | None:
         """Return an error message if a column that contains text was probably meant to be numeric, or else None."""
@@ -556,10 +628,10 @@ class TableParser:
 
     def _parse_labels(self, indices: Sequence[int]) -> list[LabelColumn]:
         columns = [self._read_values(index) for index in indices]
+        if self.has_one_hot_label:
+            return [self._parse_label(self._merge_one_hot_columns(columns))]
         if len(columns) < 2:
             return list(map(self._parse_label, columns))
-        if len(set(indices)) < len(indices):
-            raise ColumnError("label", "lists a column twice; remove the duplicate")
         labels = []
         for position, column in enumerate(columns):
             # `rename_labels` applies to the first column: a time of 2 is not the event 2.
@@ -572,6 +644,30 @@ class TableParser:
                 raise ColumnError("label", f"the column {column.name!r} needs numbers, but holds {cell}; {advice}")
             labels.append(label)
         return labels
+
+    def _merge_one_hot_columns(self, columns: Sequence[TableColumn]) -> TableColumn:
+        """Return a column that names each row's only column with a 1, and is empty in all other rows."""
+        for column in columns:
+            is_wrong = column.is_text | ~(np.isin(column.values, (0, 1)) | np.isnan(column.values))
+            if is_wrong.any():
+                row = int(is_wrong.argmax())
+                cell = f"{_quote_cell_for_message(column, row)} in {self._describe_row_location(row)}"
+                advice = "correct the cell, or add it to `missing_values`"
+                raise ColumnError(
+                    "one_hot_label", f"the column {column.name!r} needs 0 or 1, but holds {cell}; {advice}"
+                )
+        is_one = np.array([column.values == 1 for column in columns])
+        has_label = is_one.sum(axis=0) == 1
+        if not has_label.any():
+            raise ColumnError(
+                "one_hot_label", "no row has exactly one 1; list columns in `label` that exclude each other"
+            )
+        names = [column.name for column in columns]
+        if unused := [repr(name) for name, ones in zip(names, is_one, strict=True) if not ones[has_label].any()]:
+            problem = f"no row has its only 1 in {join_names_for_message(unused)}"
+            self._warnings.append(("one_hot_label", f"{problem}, so the model has no such class"))
+        cells = np.array([*names, ""], object)[np.where(has_label, is_one.argmax(axis=0), -1)]
+        return TableColumn(", ".join(self.labels), np.full(len(cells), np.nan), has_label, TextColumn(cells.tolist))
 
     def _parse_label(self, column: TableColumn) -> LabelColumn:
         decimals = rf"[{'.' if column.decimal_mark == 'point' else ','}]|\d[eE]"
@@ -680,33 +776,69 @@ class TableParser:
             columns += [("missing", feature) for feature in features]
         keep = np.ones(len(labels[0].values), bool) if order is None else order.is_kept.copy()
         count = keep.sum()
+        hint = self._advise_on_unknown_labels(labels)
+        # `missing: drop` would also cost the rows that have some of their labels.
+        drops_unlabeled = self.allows_unknown_targets and len(labels) > 1
         for key, column in columns:
             rows = np.flatnonzero(np.isnan(column.values) & keep[: len(column.values)])
-            if len(rows) and self.missing == "error":
-                problem = f"has {len(rows):,} missing values, the first in {self._describe_row_location(int(rows[0]))}"
+            if len(rows) and self.missing == "error" and not (key == "label" and drops_unlabeled):
+                first = f"the first in {self._describe_row_location(int(rows[0]))}"
+                problem = f"the column {column.name!r} has {len(rows):,} missing values, {first}"
+                if key == "label" and self.has_one_hot_label:
+                    problem = f"{len(rows):,} rows do not have exactly one 1 in these columns, {first}"
                 can_impute = key == "missing" or (key == "label" and self.is_forecast)
                 advice = "`data.missing: drop`" + (" or `data.missing: impute`" if can_impute else "")
-                raise ColumnError(key, f"the column {column.name!r} {problem}; fill them, or set {advice}")
+                raise ColumnError(key, f"{problem}; fill them, or set {advice}{hint if key == 'label' else ''}")
             keep[rows] = False
         for file, file_mask in zip(self.files, np.split(keep, [self.files[0].num_rows]), strict=False):
             if not file_mask.any():
-                raise ColumnError("missing", f"every row of {file.path} has a missing value, so no row is left")
+                raise ColumnError("missing", f"every row of {file.path} has a missing value, so no row is left{hint}")
         if lost := count - keep.sum():
             what = "a missing value" if self.missing == "drop" or self.texts else "a missing label or client"
-            self._warnings.append(("missing", f"{lost:,} of {count:,} rows have {what} and are dropped"))
+            if self.has_one_hot_label:
+                what += " (a label needs exactly one 1)"
+            problem = f"{lost:,} of {count:,} rows have {what} and are dropped"
+            self._warnings.append(("missing", f"{problem}{_describe_lost_users(client, keep)}{hint}"))
         return keep
 
-    def _check_one_hot_label(self, label: LabelColumn, features: Sequence[FeatureColumn]) -> None:
-        """Warn if the label is one column of a one-hot encoded target whose other columns are features."""
-        if label.texts is not None or not np.array_equal(np.unique(label.values), [0, 1]):
-            return
-        is_one = label.values == 1
-        binary = (feature for feature in features if feature.categories is None and not feature.values[is_one].any())
-        others = [feature for feature in binary if np.array_equal(np.unique(feature.values), [0, 1])]
-        if others and np.array_equal(sum(feature.values for feature in others), ~is_one):
-            names = join_names_for_message([repr(feature.name) for feature in others])
-            problem = f"{label.name!r} and the features {names} are one-hot targets"
-            self._warnings.append(("label", f"{problem}, so the features reveal the label; use one column of classes"))
+    def _advise_on_unknown_labels(self, labels: Sequence[LabelColumn]) -> str:
+        if len(labels) < 2 or self.allows_unknown_targets or not any(np.isnan(one.values).any() for one in labels):
+            return ""
+        if any(not np.isin(one.values[~np.isnan(one.values)], (0, 1)).all() for one in labels):
+            return ""
+        if not get_behaviors().keeps_unknown_labels:
+            return "; under `task.ignore_index`, a new run would train such rows on their known labels"
+        other_policy = " and `data.missing: impute`" if self.missing == "drop" else ""
+        return f"; to train a row on its known labels, set `task.ignore_index: -1`{other_policy}"
+
+    def _warn_about_revealed_labels(self, table: ParsedTable) -> None:
+        names = self.features if isinstance(self.features, tuple) else ()
+        doubt = describe_one_hot_features(table.label, table.features)
+        if doubt := doubt or describe_labels_among_features(table.label_columns, table.features, names):
+            self._warnings.append(("label", doubt))
+
+
+def _describe_lost_users(client: LabelColumn | None, keep: Mask) -> str:
+    if client is None or client.texts is None:
+        return ""
+    ids = client.values[keep[: len(client.values)]].astype(np.int64)
+    lost = np.flatnonzero(np.bincount(ids, minlength=len(client.texts)) == 0)
+    if not len(lost):
+        return ""
+    names = join_names_for_message(repr(client.texts[index]) for index in lost)
+    return f", and with them {len(lost):,} of {len(client.texts):,} users: {names}"
+
+
+def _mark_unknown_targets(labels: Sequence[LabelColumn]) -> list[LabelColumn]:
+    """Give the gaps in a row that has any label the value that losses and metrics ignore."""
+    has_any = ~np.logical_and.reduce([np.isnan(label.values) for label in labels])
+
+    def mark(values: Vector) -> Vector:
+        return np.where(np.isnan(values) & has_any, IGNORE_INDEX, values)
+
+    return [
+        replace(one, values=mark(one.values), means=None if one.means is None else mark(one.means)) for one in labels
+    ]
 
 
 def _average_label(label: LabelColumn, order: RowOrder) -> LabelColumn:

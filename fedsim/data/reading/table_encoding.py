@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.wording import join_names_for_message
+from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Partitioned
+from fedsim.tabular.cells import find_matching_columns
 
 if TYPE_CHECKING:
-    from fedsim.data.reading.table_columns import FeatureColumn, Ints
+    from fedsim.data.reading.table_columns import FeatureColumn, Ints, ParsedTable
 
 Fill = float | str | None
 
@@ -41,6 +44,8 @@ class EncodedTable(Partitioned):
     client_ids: tuple[str, ...] | None = None
     details: dict[str, Any] = field(default_factory=dict, kw_only=True, metadata={"unhashed": True})
     """Further entries of preprocessing.json: the windows, and any scaling that `x` and `y` already have."""
+    unused_columns: Mapping[str, str] = field(default_factory=dict, kw_only=True, metadata={"unhashed": True})
+    """The reason for each column that is no feature."""
 
     def describe_preprocessing(self) -> dict[str, Any]:
         """Return the table's encodings, scaling, classes and client ids, which the run saves as preprocessing.json."""
@@ -60,7 +65,8 @@ class EncodedTable(Partitioned):
         """Return the scores of repeating the last value, and whether the model sees it. None unless it forecasts."""
         if "last_value" not in self.details:
             return None
-        labels = {self.label} if isinstance(self.label, str) else set(self.label)
+        names = self.details.get("label_columns", self.label)
+        labels = {names} if isinstance(names, str) else set(names)
         sees_label = labels <= {encoding.column for encoding in self.encodings}
         return {"last_value": self.details["last_value"], "sees_label": sees_label}
 
@@ -76,37 +82,64 @@ def compute_fill(feature: FeatureColumn, rows: Ints) -> Fill:
     return feature.categories[np.bincount(values.astype(np.int64)).argmax()]
 
 
-def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: bool) -> tuple[ColumnEncoding, ...]:
-    """Return each column's categories and fill in the rows `train`. Raise ColumnError if it has no value there."""
+def drop_untrained_features(
+    table: ParsedTable, split: Partitioned, listed: Sequence[str]
+) -> tuple[ParsedTable, list[str]]:
+    """Return the table without the features that have no value to learn from, and their names.
+
+    Raises
+    ------
+    ColumnError : no feature is left, or one that is `listed` by name has no value in any client's training rows.
+    """
     from fedsim.data.reading.table_columns import ColumnError
 
+    is_fitted = np.zeros(len(table.label.values), bool)
+    is_fitted[list_fitting_rows(split)] = True
+    untrained = [feature for feature in table.features if np.isnan(feature.values).all(where=is_fitted)]
+    for feature in untrained:
+        is_needed = len(untrained) == len(table.features)
+        if is_needed or (find_matching_columns(listed, feature.name) and np.isnan(feature.values[split.order]).all()):
+            message = f"the column {feature.name!r} has no value in the training rows; list `features` without it"
+            raise ColumnError("missing", message)
+    names = [feature.name for feature in untrained]
+    features = tuple(feature for feature in table.features if feature.name not in names)
+    reasons = {**table.dropped_columns, **dict.fromkeys(names, "no training value")}
+    return replace(table, features=features, dropped_columns=reasons), names
+
+
+def describe_untrained_features(names: Sequence[str]) -> str:
+    """Return the warning about the features that `drop_untrained_features` left out."""
+    return f"columns not used, because no training row has a value: {join_names_for_message(names)}"
+
+
+def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: bool) -> tuple[ColumnEncoding, ...]:
+    """Return each column's categories and fill in the rows `train`, in which it must have a value."""
     encodings = []
     # Reading a long column in order is several times faster.
     train = np.sort(train)
     for feature in features:
-        fitted = feature.values[train]
-        fitted = fitted[~np.isnan(fitted)]
-        if not len(fitted):
-            message = f"the column {feature.name!r} has no value in the training rows; list `features` without it"
-            raise ColumnError("missing", message)
         categories = None
         if feature.categories is not None:
-            categories = tuple(feature.categories[index] for index in np.unique(fitted.astype(np.int64)))
+            fitted = feature.values[train]
+            codes = np.unique(fitted[~np.isnan(fitted)].astype(np.int64))
+            categories = tuple(feature.categories[code] for code in codes)
         encodings.append(ColumnEncoding(feature.name, categories, compute_fill(feature, train) if impute else None))
     return tuple(encodings)
 
 
 def apply_encodings(features: Sequence[FeatureColumn], encodings: Sequence[ColumnEncoding]) -> npt.NDArray[np.float32]:
     """Return the matrix of inputs. Categories are matched by name, and an unknown one is encoded as all zeros."""
-    inputs: list[npt.NDArray[Any]] = []
+    width = sum(1 if encoding.categories is None else len(encoding.categories) for encoding in encodings)
+    # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
+    x = np.empty((len(features[0].values), width), np.float32, order="F")
+    inputs = iter(x.T)
     for feature, encoding in zip(features, encodings, strict=True):
         values = feature.values
         if encoding.categories is None:
-            inputs.append(values if encoding.fill is None else np.where(np.isnan(values), encoding.fill, values))
+            next(inputs)[:] = values if encoding.fill is None else np.where(np.isnan(values), encoding.fill, values)
             continue
         codes = {name: code for code, name in enumerate(feature.categories or ())}
         for name in encoding.categories:
             matches = values == codes.get(name, -1)
-            inputs.append(matches | np.isnan(values) if name == encoding.fill else matches)
-    # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
-    return np.array(inputs, np.float32).T
+            next(inputs)[:] = matches | np.isnan(values) if name == encoding.fill else matches
+    return x

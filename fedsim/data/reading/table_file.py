@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric_column
-from fedsim.tabular.cells import find_matching_columns, read_cells
+from fedsim.tabular.cells import find_matching_columns, read_cells, select_columns
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.header import normalize_column_name, strip_and_normalize_unicode
@@ -73,7 +73,7 @@ def open_table(
     if is_parquet(path):
         return _open_parquet(path, [label, *features, *([client] if client else [])])
     cells = read_cells(path, [label], dialect, row_names=True, units=get_behaviors().skips_rows_of_units)
-    if find_matching_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
+    if select_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
         for row, count in cells.irregular.items():
             if count > len(cells.names):
                 message = f"has {count} cells, but there are {len(cells.names)} columns; quote cells with a delimiter"

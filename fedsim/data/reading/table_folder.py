@@ -10,16 +10,14 @@ from pathlib import Path
 
 import numpy as np
 
+from fedsim.data.reading.table_columns import FILE_COLUMN as FILE_COLUMN
 from fedsim.data.reading.table_columns import ColumnError, find_column
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.folders import TABLE_SUFFIX as TABLE_SUFFIX
-from fedsim.tabular.folders import describe_other_entries, name_client
+from fedsim.tabular.folders import are_named_like_parts, describe_other_entries, name_client
 from fedsim.tabular.folders import list_table_files as list_table_files
 from fedsim.tabular.text_column import TextColumn
-
-FILE_COLUMN = "(file name)"
-"""The column that is added to a folder's table, and serves as its `client`."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +59,9 @@ def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds
     warnings = [warning for file in files for warning in file.warnings]
     if unread := describe_other_entries(folder):
         warnings.append((None, f"{folder}: {unread}"))
+    if adds_names and key == "path" and are_named_like_parts([file.path for file in files]):
+        problem = f"files such as {files[0].path.name} look like parts of one table, but each counts as a client"
+        warnings.append((None, f"{folder}: {problem}; if a column names the clients, set `data.client`"))
     return _JoinedFiles(
         folder,
         (*names, FILE_COLUMN) if adds_names else tuple(names),

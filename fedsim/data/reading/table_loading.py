@@ -14,6 +14,7 @@ from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.wording import join_names_for_message
+from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
@@ -28,7 +29,14 @@ from fedsim.data.reading.table_columns import (
     ParsedTable,
     has_few_distinct_values,
 )
-from fedsim.data.reading.table_encoding import EncodedTable, apply_encodings, compute_fill, fit_encodings
+from fedsim.data.reading.table_encoding import (
+    EncodedTable,
+    apply_encodings,
+    compute_fill,
+    describe_untrained_features,
+    drop_untrained_features,
+    fit_encodings,
+)
 from fedsim.data.reading.table_fingerprints import fingerprint_table
 from fedsim.data.reading.table_gaps import fill_gaps, fit_client_fills
 from fedsim.data.reading.table_options import TableOptions
@@ -36,6 +44,7 @@ from fedsim.data.reading.table_order import number_combinations
 from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
+    has_one_hot_label,
     has_pooled_split,
     is_forecast,
     list_labels,
@@ -80,23 +89,37 @@ def load_table(
             trained = set(clients)
             users = DataUsers(clients, tuple(name for name in names if name not in trained))
     del whole
+    table, untrained = drop_untrained_features(table, split, list_named_features(config))
+    # Another seed, or `validation`, may leave out other columns than the scenario's warnings have named.
+    if not table.announced.issuperset(untrained):
+        table.announced.update(untrained)
+        log.warning("data.features: warning: %s", describe_untrained_features(untrained))
     split = replace(split, data_users=users)
     split = replace(split, fingerprints=fingerprint_table(table, split, has_windows=config.window is not None))
     ids = None if find_client_column(config, folder) is None else split.names_of_clients
     if config.text_columns:
         columns = dict(zip(config.text_columns, table.features, strict=True))
         return attach_text_columns(split, columns, table.label.name, ids, config.max_length)
-    encodings = fit_encodings(table.features, split.order, impute=config.missing == "impute")
+    encodings = fit_encodings(table.features, list_fitting_rows(split), impute=config.missing == "impute")
     features = table.features
     details: dict[str, Any] = {}
     if config.window is not None:
         details = {"time_format": table.time_format, "time_steps": table.time_steps}
+    if has_one_hot_label(config):
+        details["label_columns"] = table.label_columns
     if carries_readings(config):
         features, details["client_fills"] = _fill_gaps(config, table, split, features)
     x = apply_encodings(features, encodings)
     names = tuple(column.name for column in table.labels)
     label = names if table.more_labels else names[0]
-    encoded = EncodedTable(**vars(split), label=label, encodings=encodings, client_ids=ids, details=details)
+    encoded = EncodedTable(
+        **vars(split),
+        label=label,
+        encodings=encodings,
+        client_ids=ids,
+        details=details,
+        unused_columns=table.dropped_columns,
+    )
     if config.window is not None or config.scale_label or config.normalise == "client":
         return _scale_and_cut(config, encoded, table, np.ascontiguousarray(x))
     assert split.test is not None, "`partition_arrays` always holds out a test set"
@@ -124,9 +147,10 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
     details = split.details | {"divide_by": config.divide_by or 1.0}
     x /= np.float32(details["divide_by"])
     owners = find_owners(split, len(x))
-    training_rows = list_training_rows(split)
+    training_rows = [list_fitting_rows(split)]
     if config.normalise == "client":
         require_owned_test_rows(split, owners)
+        training_rows = list_training_rows(split)
     if config.normalise is not None:
         details |= fit_scale(x, training_rows, config.normalise)
         apply_scale(x, details, owners)
@@ -163,7 +187,7 @@ def _fill_labels(config: TableOptions, table: ParsedTable, split: Partitioned, y
         if label.is_missing is not None:
             column = FeatureColumn(label.name, np.where(label.is_missing, np.nan, values), classes)
             (filled,), _ = _fill_gaps(config, table, split, (column,))
-            values[:] = np.nan_to_num(filled.values, nan=float(compute_fill(column, split.order) or 0))
+            values[:] = np.nan_to_num(filled.values, nan=float(compute_fill(column, list_fitting_rows(split)) or 0))
 
 
 def create_cutter(config: TableOptions, table: ParsedTable) -> WindowCutter | None:

@@ -29,10 +29,16 @@ class TableOptions(DatasetConfig):
     path: InputPath
     """The table file, or a folder with one file for each client, relative to the scenario file."""
     label: Annotated[str, MinLen(1)] | Annotated[tuple[str, ...], MinLen(1)] | None = None
-    """The name of the column to predict, or a list of numeric columns, such as `[event, time]` for survival. It is
-    required, except for a language model."""
+    """The name of the column to predict, or a list of numeric columns, such as `[event, time]` for survival. A name
+    may be a pattern, such as `label:*`. It is required, except for a language model."""
     features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
-    """The input columns, or `all`. Text columns are one-hot encoded. The default is every named column of numbers."""
+    """The input columns, by name or pattern, or `all`. Text columns are one-hot encoded. The default is every named
+    column of numbers."""
+    exclude: Annotated[str, MinLen(1)] | tuple[str, ...] | None = field(default=None, metadata=ADDED_LATER)
+    """Columns that are no features, even if `features` has them. In a pattern such as `label:*`, `*` stands for any
+    text, and `?` for one character."""
+    one_hot_label: bool = field(default=False, metadata=ADDED_LATER)
+    """Make one class of each column in `label`. A row without exactly one 1 in these columns has no label."""
     client: Annotated[str, MinLen(1)] | None = None
     """The column of client ids. Each distinct value is one client; clients are numbered in sorted order."""
     clients: Annotated[int, Ge(1)] | None = None
@@ -66,7 +72,8 @@ class TableOptions(DatasetConfig):
     clients, each client is evaluated on its own rows."""
     missing: MissingValuePolicy = field(default="error", metadata=ADDED_LATER)
     """What to do with empty cells and `?`: stop with an error, drop the row, or impute the median or the most frequent
-    category. With `window`, `impute` carries the last reading forward, and a filled value is never a target."""
+    category. With `window`, `impute` carries the last reading forward, and a filled value is never a target.
+    Except under `drop`, an empty cell among several labels is an unknown target if `task.ignore_index` is set."""
     missing_values: tuple[float | str, ...] | None = field(default=None, metadata=ADDED_LATER)
     """Codes that mean a missing feature or label, such as `[-200, ERR]`. `[]` turns off the warning about likely
     codes."""

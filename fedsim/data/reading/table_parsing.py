@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
+from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.data.intended_use import allows_unknown_targets
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.reading.table_columns import ColumnError, ParsedTable, TableParser
 from fedsim.data.reading.table_file import open_table
@@ -16,7 +21,8 @@ from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 
 MAX_CACHED_CELLS = 1 << 24
-"""A parsed table with more cells than this is dropped from the cache once the run has loaded it."""
+"""A parsed table with more cells than this is dropped from the cache once a single run has loaded it."""
+_is_needed_again: ContextVar[bool] = ContextVar("is_needed_again", default=False)
 _last_parsed: dict[str, ParsedTable] = {}
 """A cache of the most recently parsed table, which validation, the warnings and the run all need. The key consists of
 the options and the files' hashes."""
@@ -52,6 +58,9 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         is_forecast(config),
         carries_readings(config),
         config.missing_values,
+        list_excluded(config),
+        has_one_hot_label(config),
+        allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or texts),
     )
     hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in paths for path in members[key]]
     identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario(), get_behaviors()))
@@ -83,8 +92,18 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
 
 def uncache_if_large(table: ParsedTable) -> None:
     """Let a large table be freed once its caller is done with it."""
-    if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS:
+    if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS and not _is_needed_again.get():
         _last_parsed.clear()
+
+
+@contextmanager
+def keeping_parsed_table() -> Iterator[None]:
+    """Keep a table of any size, because further runs will split it with other seeds."""
+    token = _is_needed_again.set(True)
+    try:
+        yield
+    finally:
+        _is_needed_again.reset(token)
 
 
 def resolve_paths(config: TableOptions, folder: str) -> dict[str, Path]:
@@ -99,12 +118,23 @@ def find_client_column(config: TableOptions, folder: str) -> str | None:
 
 
 def list_labels(config: TableOptions) -> tuple[str, ...]:
-    """Return the names of the label columns."""
+    """Return the names or patterns of the label columns."""
     return (config.label,) if isinstance(config.label, str) else tuple(config.label or ())
 
 
+def list_excluded(config: TableOptions) -> tuple[str, ...]:
+    """Return the names or patterns in `exclude`."""
+    names = read_option(config, "exclude")
+    return (names,) if isinstance(names, str) else tuple(names or ())
+
+
+def has_one_hot_label(config: TableOptions) -> bool:
+    """Return whether the label columns stand for the classes of one label."""
+    return bool(read_option(config, "one_hot_label"))
+
+
 def list_named_features(config: TableOptions) -> tuple[str, ...]:
-    """Return the columns that `features` names one by one."""
+    """Return the names or patterns that `features` lists."""
     return () if config.features is None or config.features == "all" else tuple(config.features)
 
 

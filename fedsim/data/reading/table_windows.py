@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import Examples
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned, assign_test_examples
 from fedsim.data.partitions.assignment import NO_CLIENT
@@ -142,7 +143,8 @@ def _name_clients(split: Partitioned, chosen: Array) -> str:
 
 def _score(predicted: Array, y: Array, num_classes: int) -> dict[str, float]:
     if num_classes:
-        return {"accuracy": float(np.mean(predicted == y))}
+        is_known = (predicted != IGNORE_INDEX) & (y != IGNORE_INDEX)
+        return {"accuracy": float(np.mean(predicted == y, where=is_known))}
     errors = predicted.astype(np.float64) - y
     scores = {"mse": float(np.mean(errors**2)), "mae": float(np.abs(errors).mean())}
     if y.ndim == 1 and np.ptp(y):

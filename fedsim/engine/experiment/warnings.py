@@ -11,6 +11,7 @@ from fedsim.attacks.backdoor import Backdoor
 from fedsim.core import ClientHooks
 from fedsim.core.behaviors import is_earlier_format
 from fedsim.data.partitions.similarity import Similarity
+from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.sequence_warnings import find_sequence_warnings
 from fedsim.engine.experiment.unused_parameters import find_unused_parameter_warnings
@@ -48,7 +49,18 @@ def list_stored_run_warnings(experiment: Experiment) -> list[str]:
     # A run of this release was told when it began.
     if is_earlier_format(experiment.first_format) and (text := experiment.task_choice.explain_weights_per_example()):
         lines.append(f"task.loss {text}")
-    return lines
+    return lines + list(_find_old_preprocessing(experiment))
+
+
+def _find_old_preprocessing(experiment: Experiment) -> Iterator[str]:
+    scenario = experiment.scenario
+    data = read_data_traits(scenario.data)
+    is_fitted = data.normalise == "channel" or data.missing == "impute"
+    if is_fitted and scenario.evaluate.held_out is not None and not experiment.behaviors.fits_without_held_out_clients:
+        yield (
+            "this run began before release 0.12, and its held-out clients shaped the scaling or the imputed values, "
+            "so their scores may be too good; a new run leaves them out"
+        )
 
 
 def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:

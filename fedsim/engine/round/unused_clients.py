@@ -12,6 +12,7 @@ from fedsim.engine.round.feature import AnyRecord, RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.limits import OFFLINE_CLIENTS
 from fedsim.metrics.summary_types import Summary
+from fedsim.participation.traces.alignment import hardly_overlap
 from fedsim.participation.traces.nesting import PlacedTrace, find_traces
 
 
@@ -60,9 +61,13 @@ class WarnOfUnusedClients(RoundFeature):
             has_dropouts = any(one.trace.dropouts for one in self._traces)
             is_listed = all(len(one.trace.clients) == len(one.ids) for one in self._traces)
             cause = "offline or drop out" if has_dropouts else "offline"
-            remedy = (
-                "use a busier part of the log, or more rounds" if is_listed else "`assign: random` gives all a device"
-            )
+            remedy = "use a busier part of the log, or more rounds"
+            if not is_listed:
+                remedy = "`assign: random` gives all a device"
+            elif any(one.trace.log.align is None and hardly_overlap(one.trace.log.sessions) for one in self._traces):
+                remedy = (
+                    "the devices' logs hardly overlap, and `participation.align: day` or `week` starts them together"
+                )
             self.loop.warn_of_whole_run(
                 OFFLINE_CLIENTS,
                 f"participation: warning: {is_unused.sum()} of {len(is_unused)} clients never train, because in all "

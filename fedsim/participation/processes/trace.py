@@ -20,7 +20,15 @@ from fedsim.core.rng import create_generator
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import GroupEnvironment
 from fedsim.participation.plugin import CustomParticipationProcess
-from fedsim.participation.traces.options import LogColumns, LogFormat, State, TimeUnit, list_given_columns
+from fedsim.participation.traces.options import (
+    Alignment,
+    LogColumns,
+    LogFormat,
+    State,
+    StateColumns,
+    TimeUnit,
+    list_given_columns,
+)
 from fedsim.participation.traces.replay import AvailabilityTraceProcess as AvailabilityTraceProcess
 from fedsim.participation.traces.replay import Timetable
 from fedsim.participation.traces.sessions import merge_availability_windows as merge_availability_windows
@@ -32,7 +40,17 @@ from fedsim.tabular.skipped_rows import warn_about_reading
 if TYPE_CHECKING:
     from fedsim.participation.traces.log import DeviceLog
 
-_TABLE_KEYS = ("columns", "online", "initially", "timeout_s", "time_unit", "duration_unit", "time_format", "between")
+_TABLE_KEYS = (
+    "columns",
+    "online",
+    "initially",
+    "timeout_s",
+    "time_unit",
+    "duration_unit",
+    "time_format",
+    "between",
+    "align",
+)
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
 """A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
 _DIALECT_KEYS = ("delimiter", "encoding", "sheet", "quoting")
@@ -111,6 +129,9 @@ class Trace(Participation):
     from 0 (not at all) to 1. See [the rules](reference/traces.md#the-tie)."""
     rare_classes: Annotated[tuple[ClassName, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The classes whose clients a `tie` makes rare. By default, each seed draws an order of all classes."""
+    align: Alignment | None = field(default=None, metadata=ADDED_LATER)
+    """Move each device by whole days or weeks, so that logs from different times begin together and keep their time of
+    day. See [the rules](reference/traces.md#times)."""
 
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
@@ -143,6 +164,7 @@ class Trace(Participation):
         raise_first_problem("participation", Trace.find_problems(self))
         log = open_log(self, world.folder, None if self.assign == "random" else world)
         begin_s, end_s = _choose_stretch(self, log)
+        _question_time_unit(self, log)
         sessions = log.sessions
         clients = devices = np.arange(world.num_clients)
         if self.assign != "random" and log.periods_s is None:
@@ -191,7 +213,10 @@ class Trace(Participation):
                 yield key, "chooses which client follows which device, so it needs `assign: random`"
         given = {role: own for role, own in list_given_columns(self.columns or LogColumns()).items() if own}
         are_positions = {isinstance(column, int) for own in given.values() for column in own}
-        if "time" in given and given.keys() & {"start", "end"}:
+        state = (self.columns or LogColumns()).state
+        if isinstance(state, StateColumns) and (state.any is None) == (state.all is None):
+            yield "columns.state", "give either `any` or `all`, with a list of columns"
+        elif "time" in given and given.keys() & {"start", "end"}:
             yield "columns", "give either `time`, or `start` and `end`"
         elif {"end", "duration"} <= given.keys():
             yield "columns", "give either `end` or `duration`"
@@ -273,6 +298,7 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         sheet=trace.sheet,
         quoting=trace.quoting,
         may_be_plain=trace.offset_s != "random" and not any(read_option(trace, key) for key in _LOG_KEYS),
+        align=read_option(trace, "align"),
     )
     from fedsim.participation.traces.log import read_log
 
@@ -319,6 +345,14 @@ def _choose_stretch(trace: Trace, log: DeviceLog) -> tuple[float, float]:
         key = "end_s" if log.clock.is_plain else "the seconds of the log"
         raise ScenarioError([Problem(str(log.path), log.last_line, 1, key, text)])
     return begin_s, end_s
+
+
+def _question_time_unit(trace: Trace, log: DeviceLog) -> None:
+    # A plain table counts from 0, and may describe only the start of a longer cycle.
+    span_s = max(log.observed_s, trace.length_s or 0) if log.clock.is_plain else log.observed_s - log.first_s
+    if 0 < span_s < trace.round_s and not log.clock.has_dates and log.periods_s is None:
+        doubt = f"the whole log lasts {span_s:.6g} s, which is less than one round of {trace.round_s:g} s"
+        warn_about_reading(log.path, f"{doubt}; set `time_unit` to the unit of its times, or lower `round_s`")
 
 
 def _choose_start(trace: Trace, log: DeviceLog, world: EnvironmentInfo, begin_s: float, length_s: float) -> float:

@@ -18,7 +18,7 @@ from fedsim.tabular.header import SAMPLE_ROWS, is_comment_row
 from fedsim.tabular.parquet import is_parquet, read_parquet_cells
 
 Roles = dict[str, tuple[int, ...]]
-"""The column of each role. Only a time can have several."""
+"""The column of each role. Only a time and the state can have several."""
 PLAIN_TABLE = {"client": "client", "start": "start_s", "end": "end_s"}
 USUAL_NAMES = {
     "client": ("client", "client_id", "device", "device_id", "node", "node_id", "host", "user", "user_id"),

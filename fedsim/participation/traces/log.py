@@ -16,7 +16,7 @@ from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.doubts import describe_silence
 from fedsim.participation.traces.durations import DurationUnit
-from fedsim.participation.traces.options import DAY_S, LogFormat
+from fedsim.participation.traces.options import DAY_S, Alignment, LogFormat
 from fedsim.participation.traces.rows import LogClock, LogRows, read_rows
 from fedsim.participation.traces.sessions import Sessions, pair_changes
 from fedsim.participation.traces.table import list_log_files
@@ -38,6 +38,7 @@ class DeviceLog:
     last_line : the line of that time.
     periods_s : for FedScale's file, the seconds after which each device repeats.
     duration_units : how the column of durations was read, if there is one.
+    align : the period by whose multiples the devices have been moved, if any.
     """
 
     path: Path
@@ -51,6 +52,7 @@ class DeviceLog:
     last_line: int = 0
     periods_s: Vector | None = None
     duration_units: tuple[DurationUnit, ...] = ()
+    align: Alignment | None = None
 
 
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
@@ -122,6 +124,7 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
         observed_s,
         last_line=int(row_lines[last_row]),
         duration_units=rows.duration_units,
+        align=format.align,
     )
     return log, rows.doubts
 

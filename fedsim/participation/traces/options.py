@@ -14,8 +14,19 @@ Column = str | Annotated[int, Ge(0)]
 TimeColumns = Column | Annotated[tuple[Column, ...], MinLen(1)]
 State = str | bool | int
 TimeUnit = Literal["ns", "us", "ms", "s", "min", "h", "d"]
+Alignment = Literal["day", "week"]
 DAY_S = 86_400.0
 WEEK_S = 7 * DAY_S
+
+
+@dataclass(frozen=True, kw_only=True)
+class StateColumns:
+    """Several columns that together say whether a device is online. A missing value counts as offline in its column."""
+
+    any: Annotated[tuple[Column, ...], MinLen(1)] | None = None
+    """The device is online if at least one of these columns says so."""
+    all: Annotated[tuple[Column, ...], MinLen(1)] | None = None
+    """The device is online if each of these columns says so."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,8 +41,9 @@ class LogColumns:
     """The time at which a session ends."""
     time: TimeColumns | None = None
     """The time of a change, a sample or a heartbeat."""
-    state: Column | None = None
-    """The column that says whether the device is online. With `""`, a column of a usual name is ignored."""
+    state: Column | StateColumns | None = None
+    """The column that says whether the device is online, or several, as in `{all: [charging, idle, wifi]}`. With `""`,
+    a column of a usual name is ignored."""
     duration: Column | None = field(default=None, metadata=ADDED_LATER)
     """The length of a session, in place of `end`: a number, or a text such as `1:30:00` or `PT90M`."""
 
@@ -45,7 +57,9 @@ def list_given_columns(columns: LogColumns) -> dict[str, tuple[Column, ...]]:
     """Return the columns of each role that has a key. The name "" gives none."""
     given: dict[str, tuple[Column, ...]] = {}
     for role, value in vars(columns).items():
-        if isinstance(value, tuple | list):
+        if isinstance(value, StateColumns):
+            given[role] = tuple(value.any or value.all or ())
+        elif isinstance(value, tuple | list):
             given[role] = tuple(value)
         elif value is not None:
             given[role] = () if value == "" else (value,)
@@ -69,3 +83,4 @@ class LogFormat:
     sheet: str | None
     quoting: bool | None
     may_be_plain: bool
+    align: Alignment | None = None

@@ -17,6 +17,7 @@ from fedsim.core.client_names import parse_whole_number
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
+from fedsim.participation.traces.alignment import find_shifts
 from fedsim.participation.traces.columns import find_usual_columns, is_plain_header
 from fedsim.participation.traces.doubts import describe_similar_names, describe_unused_dates
 from fedsim.participation.traces.durations import (
@@ -25,13 +26,13 @@ from fedsim.participation.traces.durations import (
     list_duration_doubts,
     read_durations,
 )
-from fedsim.participation.traces.options import LogFormat
+from fedsim.participation.traces.options import Alignment, LogFormat, StateColumns
 from fedsim.participation.traces.table import LogTable, RowOrigins
 from fedsim.tabular.durations import UNIT_NAMES, UNIT_S, find_unit
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.folders import name_client
 from fedsim.tabular.header import strip_and_normalize_unicode
-from fedsim.tabular.numbers import normalize_number_text
+from fedsim.tabular.numbers import MISSING_VALUE_TEXTS, normalize_number_text
 from fedsim.tabular.time_parts import join_time_columns
 
 ONLINE_WORDS = ("1", "true", "yes", "on", "online", "up", "available", "active", "connected", "connect", "present")
@@ -131,6 +132,8 @@ class _Reader:
         names, devices = self._read_devices()
         is_online = self._read_states()
         times, clock = self._read_times(devices)
+        if self.format.align is not None:
+            times, clock = _align(times, devices, clock, self.format.align)
         start = times[0]
         end = times[1] if len(times) > 1 else None
         if clock.is_plain:
@@ -193,9 +196,13 @@ class _Reader:
         files = self.origins.files
         owners = np.repeat(np.arange(len(files)), np.diff(self.origins.ends, prepend=0))
         if "client" not in self.roles:
+            if self.table.may_be_parts:
+                doubt = f"files such as {files[0].name} look like parts of one table, but each counts as a device"
+                self.doubts.append(f'{doubt}; set `columns.client` to the column of devices, or to "" to confirm')
             return list(map(name_client, files)), owners
         written, codes = self.table.get_cells("client").factorize()
-        if self.format.columns.client is None and not np.array_equal(codes, np.unique(owners, return_inverse=True)[1]):
+        is_confirmed = self.format.columns.client is not None or self.table.may_be_parts
+        if not is_confirmed and not np.array_equal(codes, np.unique(owners, return_inverse=True)[1]):
             name = self.table.get_name("client")
             remedy = f'set `columns.client` to {name} to confirm, or to "" for a device in each file'
             self.doubts.append(f"the column {name!r} names the devices, and the files do not; {remedy}")
@@ -227,21 +234,36 @@ class _Reader:
                         f"the column {name} is ignored, so every row of the trace means online; {remedy}"
                     )
             return np.ones(len(self.origins.lines), bool)
-        written, codes = self.table.get_cells("state").factorize()
+        columns = [self.table.get_cells("state", part).factorize() for part in range(len(self.roles["state"]))]
+        if self.format.online is not None:
+            self._question_online(self.format.online, [*dict.fromkeys(one for cells, _ in columns for one in cells)])
+        votes = [self._read_state_column(part, *column) for part, column in enumerate(columns)]
+        several = self.format.columns.state
+        needs_all = isinstance(several, StateColumns) and several.all is not None
+        is_online: Mask = np.all(votes, axis=0) if needs_all else np.any(votes, axis=0)
+        return is_online
+
+    def _read_state_column(self, part: int, written: Sequence[str], codes: Ids) -> Mask:
         states = list(map(_fold_state, written))
-        listing = ", ".join(repr(state.strip()[:40]) for state in written[:8])
-        if len(written) > 8:
-            listing += ", ..."
         online = list(map(_fold_state, self.format.online or ONLINE_WORDS))
+        is_one_of_several = isinstance(self.format.columns.state, StateColumns)
         if self.format.online is None:
-            is_unknown = np.array([state not in (*ONLINE_WORDS, *OFFLINE_WORDS) for state in states])
-            remedy = f"list those of {listing} that mean online, as in `online: [...]`"
-            self._reject(is_unknown[codes], "state", lambda cell: f"{cell!r} is no usual state; {remedy}")
-        elif unused := [state for state in self.format.online if _fold_state(state) not in states]:
-            self.doubts.append(f"no row has the state {unused[0]!r} of `online`; the log has {listing}")
+            known = (*ONLINE_WORDS, *OFFLINE_WORDS, *(MISSING_VALUE_TEXTS if is_one_of_several else ()))
+            is_unknown = np.array([state not in known for state in states])
+            remedy = f"list those of {_list_states(written)} that mean online, as in `online: [...]`"
+            self._reject(is_unknown[codes], "state", lambda cell: f"{cell!r} is no usual state; {remedy}", part)
+        elif is_one_of_several and not set(online) & set(states):
+            problem = f"the column {self.table.get_name('state', part)!r} has no state of `online`"
+            self.doubts.append(f"{problem}; if one of {_list_states(written)} means online, add it")
+        return np.array([state in online for state in states], bool)[codes]
+
+    def _question_online(self, listed: Sequence[str], written: Sequence[str]) -> None:
+        states = list(map(_fold_state, written))
+        online = list(map(_fold_state, listed))
+        if unused := [state for state in listed if _fold_state(state) not in states]:
+            self.doubts.append(f"no row has the state {unused[0]!r} of `online`; the log has {_list_states(written)}")
         elif near := [state for state in states if state not in online and state.rstrip(string.punctuation) in online]:
             self.doubts.append(f"the state {near[0]!r} means offline; if it does not, add it to `online`")
-        return np.array([state in online for state in states], bool)[codes]
 
     def _read_times(self, devices: Ids) -> tuple[list[Vector], LogClock]:
         import pyarrow
@@ -335,15 +357,29 @@ class _Reader:
             return LogClock(is_plain=True)
         return LogClock(first, UNIT_S[unit or "s"], has_plain_header=is_plain_header(self.table.first.names))
 
-    def _reject(self, is_wrong: Mask, role: str, explain: Callable[[str], str]) -> None:
-        column = self.table.get_cells(role)
+    def _reject(self, is_wrong: Mask, role: str, explain: Callable[[str], str], part: int = -1) -> None:
+        column = self.table.get_cells(role, part)
         rows = np.flatnonzero(is_wrong).tolist()
-        self._reject_rows(rows, self.table.get_name(role), lambda row: explain(column.take([row])[0].strip()[:40]))
+        self._reject_rows(
+            rows, self.table.get_name(role, part), lambda row: explain(column.take([row])[0].strip()[:40])
+        )
 
     def _reject_rows(self, rows: Sequence[int], key: str, explain: Callable[[int], str]) -> None:
         self.problems += [self.origins.build_problem(row, key, explain(row)) for row in rows[:_NAMED_ROWS]]
         if rest := rows[_NAMED_ROWS:]:
             self.problems.append(self.origins.build_problem(rest[0], "", f"... and {len(rest):,} more"))
+
+
+def _align(times: list[Vector], devices: Ids, clock: LogClock, period: Alignment) -> tuple[list[Vector], LogClock]:
+    """Return the moved times, and a clock that starts at the first of them."""
+    shifts_s = find_shifts(times, devices, clock.origin * clock.unit_s, period)
+    first_s = float(np.nanmin([column - shifts_s for column in times]))
+    moved = [(column - shifts_s - first_s).round(6) for column in times]
+    return moved, replace(clock, origin=clock.origin + first_s / clock.unit_s)
+
+
+def _list_states(written: Sequence[str]) -> str:
+    return ", ".join(repr(state.strip()[:40]) for state in written[:8]) + (", ..." if len(written) > 8 else "")
 
 
 def _are_serial_dates(times: Vector) -> bool:

@@ -71,6 +71,8 @@ def summarize_log(trace: AvailabilityTraceProcess, rounds: int) -> LogSummary:
         "absence_s": _describe_spread(absences_s),
         "leaving_within_a_round": float(leaving_s / sessions_s.sum()) if len(sessions_s) else 0.0,
     }
+    if log.align is not None:
+        numbers["align"] = log.align
     if log.duration_units:
         numbers["durations"] = [
             {"column": one.column, "unit": one.unit, "source": one.source} for one in log.duration_units
@@ -84,8 +86,9 @@ def tabulate_log(numbers: dict[str, Any]) -> list[tuple[str, str]]:
     used = ", then ".join(" to ".join(stretch) for stretch in numbers["used"]) or "none"
     repeats = f", {numbers['passes']:.3g} times" if (numbers["passes"] or 0) > 1 else ""
     copies = f"; {numbers['copies']:,} clients have shifted copies" if numbers["copies"] else ""
+    moved = f", after moving each device by whole {numbers['align']}s" if "align" in numbers else ""
     rows = [
-        ("span", f"{' to '.join(numbers['span'])} ({format_duration(numbers['span_s'])})"),
+        ("span", f"{' to '.join(numbers['span'])} ({format_duration(numbers['span_s'])}){moved}"),
         (
             "devices online",
             f"{numbers['devices_online']:,.1f} of {numbers['devices']:,} on average in that span{copies}",

@@ -10,12 +10,15 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.core import Problem
+from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.participation.traces.columns import Roles, read_columns
 from fedsim.participation.traces.options import LogFormat
 from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.folders import (
+    are_named_like_parts,
+    are_surely_parts,
     describe_other_entries,
     describe_unread_parts,
     list_parquet_parts,
@@ -66,7 +69,10 @@ class LogTable:
         self.path = path
         self.is_folder = path.is_dir()
         paths = list_log_files(path)
-        self.has_file_per_device = self.is_folder and paths[0].parent == path
+        self._is_flat = self.is_folder and paths[0].parent == path
+        may_be_parts = self._is_flat and format.columns.client != "" and get_behaviors().knows_parts_of_logs
+        self.may_be_parts = may_be_parts and are_named_like_parts(paths)
+        self.has_file_per_device = self._is_flat and not (may_be_parts and are_surely_parts(paths))
         self.files = [self._open_file(file, format) for file in paths]
         self.first = self.files[0].cells
         self.roles = self.files[0].roles
@@ -103,7 +109,7 @@ class LogTable:
             return
         for doubt, (first, *others) in names.items():
             yield f"{first} and {len(others):,} more: {doubt}" if others else f"{first}: {doubt}"
-        describe = describe_other_entries if self.has_file_per_device else describe_unread_parts
+        describe = describe_other_entries if self._is_flat else describe_unread_parts
         if unread := describe(self.path):
             yield unread
 
@@ -111,7 +117,7 @@ class LogTable:
         return self.first.names[self.roles[role][part]]
 
     def get_cells(self, role: str, part: int = -1) -> TextColumn:
-        """Return a role's column, or one of those that make up a time."""
+        """Return a role's column, or one of those that make up a time or the state."""
         columns = [file.cells.require_values(file.roles[role][part]) for file in self.files]
         if len(columns) == 1:
             return columns[0]

@@ -15,19 +15,23 @@ from fedsim.participation import Participation
 from fedsim.scenario.checks.consistency import check_float32_range, run_section_validation_method
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
+from fedsim.scenario.data_use import reading_data_for
 
 if TYPE_CHECKING:
     from fedsim.models.huggingface import HuggingFace
     from fedsim.models.point import Point
+    from fedsim.task import LearningTask
 
 IMAGE_SIZES = {"digits": 8, "cifar": 32}
 """The width and height of the images in pixels, for the datasets in which they are fixed."""
 
 
 @register_check("data.find_problems_in")
-def check_data_files(data: DataConfig, folder: str) -> ProblemIterator:
+def check_data_files(data: DataConfig, task: LearningTask | None, folder: str) -> ProblemIterator:
     """Run the validation that a dataset config defines, for example that its files exist."""
-    yield from run_section_validation_method("data", data, folder)
+    with reading_data_for(task):
+        problems = list(run_section_validation_method("data", data, folder))
+    yield from problems
 
 
 @register_check("data.dataset=quadratic")
@@ -131,11 +135,13 @@ def check_images_are_channels_first(
 
 
 @register_check("data.find_scale_problems_in")
-def check_feature_scale(data: DataConfig, model: Model, folder: str) -> ProblemIterator:
+def check_feature_scale(data: DataConfig, model: Model, task: LearningTask | None, folder: str) -> ProblemIterator:
     """Reject unscaled features, such as pixels from 0 to 255, which give huge losses."""
     if check := read_data_traits(data).find_scale_problems_in:
         tokens = model.takes_token_ids or model.is_custom_module
-        yield from run_section_validation_method("data", data, folder, partial(check, tokens=tokens))
+        with reading_data_for(task):
+            problems = list(run_section_validation_method("data", data, folder, partial(check, tokens=tokens)))
+        yield from problems
 
 
 @register_check("data.divide_by", "data.centers", "model.init")

@@ -34,6 +34,7 @@ from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
 from fedsim.scenario.checks.strategy.gossip import find_ineffective_gossip_options
 from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
 from fedsim.scenario.client_hooks import list_client_hooks
+from fedsim.scenario.data_use import reading_data_for
 from fedsim.scenario.lost_values import find_lost_values
 from fedsim.scenario.plugins import find_metric_clashes
 from fedsim.scenario.scenario import Scenario, Variant
@@ -288,12 +289,12 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
     notices = [*_find_ineffective_options(scenario), *find_replaced_by_groups(scenario)]
     notices += _warn_if_sweep_is_ignored(scenario) if single_run else _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
-        in_table = scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)
-        notices += [(("data", key), text) for key, text in in_table]
-        validates = scenario.validation is not None or (scenario.tune is not None and not single_run)
         from fedsim.data.reading.table_checks import find_order_warnings
 
-        in_table = find_order_warnings(scenario.data, scenario.folder, has_validation=validates)
+        validates = scenario.validation is not None or (scenario.tune is not None and not single_run)
+        with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.seed):
+            in_table = [*scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)]
+            in_table += find_order_warnings(scenario.data, scenario.folder, has_validation=validates)
         notices += [(("data", key), text) for key, text in in_table]
         notices += find_traces_of_data(scenario, scenario.data)
     if scenario.model.name == "huggingface" and _dataset_uses_character_tokens(scenario.data):

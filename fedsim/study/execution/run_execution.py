@@ -515,6 +515,8 @@ def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tupl
         scenario.validation,
         scenario.pooled,
         scenario.evaluate.shared_test,
+        scenario.evaluate.held_out,
+        scenario.task is not None and scenario.task.ignore_index is not None,
         scenario.seed,
         scenario.folder,
         [file for file in inputs if file.key[0] == "data"],
@@ -545,13 +547,15 @@ class SequentialScenarioRunner:
 
     def load_data(self, scenario: Scenario, inputs: Sequence[HashedInputFile]) -> ClientData:
         """Load a scenario's dataset. If the previous run used the same data, return the cached copy instead."""
+        from fedsim.data.reading.table_parsing import keeping_parsed_table
+
         files = [file for file in inputs if file.key[0] == "data"]
         cache_key = identify_data(scenario, inputs), get_behaviors()
         if self._data is None or self._data[0] != cache_key:
             self._data = None  # Free the old data first.
             require_unchanged_input_files(files, since="since this run was planned")
             self._data_warnings.clear()
-            with keep_warnings(self._data_warnings):
+            with keep_warnings(self._data_warnings), keeping_parsed_table():
                 loaded = scenario.load_data()
             # A reader logs some warnings only once in a process, which may have been for an earlier runner.
             once = _warnings_by_files.setdefault(tuple((file.path, file.sha256) for file in files), [])

@@ -1,0 +1,58 @@
+"""What a scenario's other sections mean for its data.
+
+A dataset's `load` is public and takes only a seed and a folder, so these facts reach the readers as a context.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.core.config.saved_scenarios import get_behaviors
+from fedsim.core.contracts import Ids
+from fedsim.core.rng import Mask
+from fedsim.data.partitioned import Partitioned
+
+
+@dataclass(frozen=True)
+class IntendedUse:
+    """How a run uses its data.
+
+    Attributes
+    ----------
+    ignores_targets : whether `task.ignore_index` is set.
+    mark_held_out : marks the clients of `evaluate.held_out`, given the number of all clients.
+    """
+
+    ignores_targets: bool = False
+    mark_held_out: Callable[[int], Mask] | None = None
+
+
+_use: ContextVar[IntendedUse | None] = ContextVar("intended use", default=None)
+
+
+@contextmanager
+def reading_for(use: IntendedUse) -> Iterator[None]:
+    """Read and check data for this use."""
+    token = _use.set(use)
+    try:
+        yield
+    finally:
+        _use.reset(token)
+
+
+def allows_unknown_targets() -> bool:
+    """Return whether a row may train on some of its labels."""
+    return (_use.get() or IntendedUse()).ignores_targets and get_behaviors().keeps_unknown_labels
+
+
+def list_fitting_rows(data: Partitioned) -> Ids:
+    """Return the examples that may shape the preprocessing: the training examples of the clients that train."""
+    mark_held_out = (_use.get() or IntendedUse()).mark_held_out
+    if mark_held_out is None or not get_behaviors().fits_without_held_out_clients:
+        return data.order
+    return data.order[np.repeat(~mark_held_out(data.num_clients), data.num_examples)]
