@@ -56,6 +56,7 @@ from fedsim.scenario.tuning import Tuning
 from fedsim.scenario.yaml_tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
+from fedsim.task.pytorch_losses import find_target_kind
 
 STUDY_SECTIONS = frozenset({"compare", "across", "seeds", "tune", "sweep", "card", "figure"})
 """The scenario sections that describe a set of runs (a study), such as a sweep. A single run ignores them."""
@@ -316,7 +317,7 @@ class Scenario:
     @property
     def loss_target_kind(self) -> str | None:
         """The kind of training targets that the loss function (`task.loss`) expects, or None if no loss is set."""
-        return None if self.task is None or self.task.loss is None else self.task.loss.model_output_kind
+        return None if self.task is None or self.task.loss is None else find_target_kind(self.task.loss)
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""

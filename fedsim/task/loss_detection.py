@@ -85,7 +85,7 @@ def is_cross_entropy(loss: Loss, output: Tensor, y: Tensor, *, of_log_softmax: b
         return type(loss) is CrossEntropy
     if y.ndim != 1 or y.is_floating_point() or takes_whole_output(loss):
         return False
-    if (pytorch := find_pytorch_loss(loss)) is not None and pytorch.is_unreduced:
+    if (pytorch := find_pytorch_loss(loss)) is not None and pytorch.is_unreduced and pytorch.is_cross_entropy:
         call = pytorch.module
     with _CallRecorder() as recorder:
         losses = call(output, y)

@@ -156,6 +156,13 @@ def find_pytorch_loss(loss: Loss | None) -> PytorchLoss | None:
     return None if found is not None and found.is_unreduced and "_keeps_reduction" in vars(loss) else found
 
 
+def find_target_kind(loss: Loss) -> OutputKind:
+    """Return what a loss takes a single column of whole numbers for."""
+    pytorch = find_pytorch_loss(loss)
+    takes_classes = pytorch is not None and (pytorch.is_cross_entropy or pytorch.name in _TAKE_INDICES)
+    return "classes" if takes_classes else loss.model_output_kind
+
+
 def has_weighted_mean(loss: Loss | None) -> bool:
     """Return whether a batch's loss is divided by the sum of its labels' class weights."""
     pytorch = find_pytorch_loss(loss)

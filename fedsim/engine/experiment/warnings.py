@@ -5,21 +5,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
-import numpy as np
-
 from fedsim.attacks.backdoor import Backdoor
 from fedsim.core import ClientHooks
 from fedsim.core.behaviors import is_earlier_format
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.components import Experiment
+from fedsim.engine.experiment.output_checks import find_output_warnings, find_stored_output_warnings
 from fedsim.engine.experiment.sequence_warnings import find_sequence_warnings
 from fedsim.engine.experiment.unused_parameters import find_unused_parameter_warnings
 from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_clashes, warn_about_unused_methods
 from fedsim.plugins.hook_collection import BorrowedHooks
 from fedsim.scenario.checks.idle_settings import find_empty_shares, walk_scenario
 from fedsim.scenario.client_hooks import list_all_hooks
-from fedsim.strategies.objectives.fedrs import FedRS
 
 log = logging.getLogger("fedsim")
 
@@ -45,7 +43,7 @@ def list_stored_run_warnings(experiment: Experiment) -> list[str]:
     """Return the faults of an earlier release that only the model reveals. `numerical_fixes` finds the others."""
     if experiment.task is None:
         return []
-    lines = list(experiment.task_choice.find_stored_run_warnings())
+    lines = [*experiment.task_choice.find_stored_run_warnings(), *find_stored_output_warnings(experiment.task_choice)]
     # A run of this release was told when it began.
     if is_earlier_format(experiment.first_format) and (text := experiment.task_choice.explain_weights_per_example()):
         lines.append(f"task.loss {text}")
@@ -84,22 +82,10 @@ def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:
 def _find_misread_inputs(experiment: Experiment, server_side: tuple[object, ...]) -> Iterator[tuple[str, str]]:
     if experiment.task is not None:
         yield from experiment.task_choice.find_warnings()
+        yield from find_output_warnings(experiment.task_choice)
         yield from find_sequence_warnings(experiment)
         yield from find_unused_parameter_warnings(experiment)
     custom = [type(part).__name__ for part in server_side if part is not None and is_users(part)]
     if custom and experiment.population.held_out is not None:
         cause = f"renumbers the clients that train from 0, so the `cohort.clients` of {custom[0]} are not their IDs"
         yield "evaluate.held_out", f"{cause}; the IDs are `cohort.server.client_ids[cohort.clients]`"
-    if any(isinstance(hook, FedRS) for hook in experiment.client_hooks) and _returns_log_probabilities(experiment):
-        key = "client.objective" if isinstance(experiment.scenario.client.objective, FedRS) else "strategy.name"
-        cause = "fedrs scales logits, but the model ends in log_softmax, so it raises the missing classes"
-        yield key, f"{cause}; remove the log_softmax, which the loss applies itself"
-
-
-def _returns_log_probabilities(experiment: Experiment) -> bool:
-    if not experiment.scenario.model.is_custom_module:
-        return False
-    data = experiment.data
-    x = data.rows(np.array([data.num_examples.argmax()]), np.zeros((1, 2), np.int64)).x[0]
-    output = experiment.create_server_context(0, experiment.trainer.create_initial_model()).predict(x)
-    return bool(output.logsumexp(-1).abs().max() < 1e-4)
