@@ -6,11 +6,13 @@ Summaries that were sent to a service can have any form.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import isfinite
 
 from fedsim.metrics.catalog import read_catalog
 from fedsim.metrics.summary_types import Summary
 
 NOT_MEASURED = "not measured"
+UNDEFINED = "undefined"
 
 
 def is_global_model_untrained(summary: Summary) -> bool:
@@ -18,6 +20,20 @@ def is_global_model_untrained(summary: Summary) -> bool:
     # Releases up to 0.4 say so only in the description of per-client evaluation.
     sections = (summary, summary.get("judged")) if isinstance(summary, Mapping) else ()
     return any(isinstance(section, Mapping) and section.get("global_model") == "incomplete" for section in sections)
+
+
+def is_undefined(metric: str, summary: Summary) -> bool:
+    """Return whether a run's last score is NaN although its model is sound, as recall is without positive examples.
+
+    >>> [is_undefined("test_recall", {"final": {"test_recall": float("nan"), "test_loss": x}}) for x in (1.0, "NaN")]
+    [True, False]
+    """
+    final = summary.get("final") if isinstance(summary, Mapping) else None
+    if not isinstance(final, Mapping):
+        return False
+    loss = final.get("test_loss")
+    # In a file, NaN is text.
+    return str(final.get(metric)).lower() == "nan" and isinstance(loss, int | float) and isfinite(loss)
 
 
 def is_measured(metric: str, summary: Summary) -> bool:

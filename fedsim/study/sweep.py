@@ -159,7 +159,7 @@ class Sweep:
     def get_trial_status(self, trial: int) -> str:
         """Return the status of one trial of a hyperparameter search.
 
-        The status is `finished`, `pruned`, `diverged`, `failed`, or `not judged` if the trial has no score yet. A
+        The status is `finished`, `pruned`, `diverged`, `undefined`, `failed`, or `not judged` without a score yet. A
         pruned trial was stopped early, so its metrics are not comparable with those of finished trials.
         """
         score = None if self.scorer is None else self.scorer.trials.get(trial)

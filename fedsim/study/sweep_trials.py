@@ -20,6 +20,7 @@ from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
 from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.validity import UNDEFINED, is_undefined
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
@@ -50,16 +51,19 @@ class SearchTrialScore:
 
     Attributes
     ----------
-    value : the final metric. None if the trial was pruned or failed, and NaN if it diverged.
+    value : the final metric. None if the trial was pruned or failed, and NaN if it diverged or `is_undefined`.
     curve : the metric by round.
     """
 
     value: float | None
     curve: Mapping[int, float]
+    is_undefined: bool = False
 
     @property
     def status(self) -> str:
-        """The status of a hyperparameter search trial: `finished`, `pruned`, `diverged` or `failed`."""
+        """The trial's status: `finished`, `pruned`, `diverged`, `undefined` or `failed`."""
+        if self.is_undefined:
+            return UNDEFINED
         if self.value is None:
             return "pruned" if self.curve else "failed"
         return "finished" if isfinite(self.value) else "diverged"
@@ -106,7 +110,7 @@ class SearchTrialScorer:
     def score(self, runs: Sequence[RunResult], stop: EarlyStoppingConfig | None) -> SearchTrialScore:
         """Return the score of one trial of a hyperparameter search, computed from the trial's run for each seed.
 
-        If a run diverged, the trial ranks worst. If a run failed, the trial gets no score.
+        If a run diverged or its score is undefined, the trial ranks worst. If a run failed, the trial gets no score.
 
         Raises
         ------
@@ -119,6 +123,8 @@ class SearchTrialScorer:
         if self.metric is None:
             self.metric = choose_search_metric(runs[:1], _read_behaviors(runs[0]))
         self.catalog = read_catalog(run.summary for run in runs)
+        if any(is_undefined(self.metric, run.summary) for run in runs):
+            return SearchTrialScore(nan, {}, is_undefined=True)
         curves = [self._read_learning_curve(run) for run in runs]
         curve = {
             round: fmean(run_curve[round] for run_curve in curves)

@@ -99,6 +99,7 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
     charts = "".join(
         render_line_chart_html(panel, labels) if isinstance(panel, MetricSubplot) else render_forest_plot(panel, labels)
         for panel in panels
+        if not isinstance(panel, MetricSubplot) or panel.curves
     )
     links = "".join(
         f'<li><a href="#{section.anchor}">{escape(re.split(" [(]|;", section.title)[0])}</a></li>'

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from functools import cached_property
-from math import isfinite, nan
+from math import isfinite, isnan, nan
 
 import numpy as np
 
@@ -17,7 +17,7 @@ from fedsim.analysis.results.variance import describe_rounds, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, measure_spending
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range
-from fedsim.metrics.validity import NOT_MEASURED
+from fedsim.metrics.validity import NOT_MEASURED, UNDEFINED, is_undefined
 from fedsim.store.queries import Series
 
 DIVERGED = "diverged"
@@ -161,6 +161,8 @@ class Measure:
             return Sample(problem=NOT_MEASURED)
         stand_in = run.describe_stand_in(self.metric)
         final = run.get_summary_section("final")
+        if self.budget is None and self.target is None and is_undefined(metric, run.row.summary):
+            return Sample(problem=UNDEFINED)
         if (self.last, self.budget, self.target) == (1, None, None) and metric in final:
             # JSON holds a number that is not finite as text.
             return self._build_sample(final[metric] if isinstance(final[metric], int | float) else nan, "", stand_in)
@@ -194,7 +196,14 @@ class Measure:
         if len(trained) < self.last:
             problem = problem or f"with only {len(trained)} evaluations"
         value = reduce_curve((rounds, values), "mean" if self.averages_rounds else "final", self.last)
+        # A run whose loss stayed finite has not diverged.
+        if isnan(value) and metric != "test_loss" and self._has_finite_loss(run):
+            return Sample(problem=UNDEFINED)
         return self._build_sample(value, problem, stand_in)
+
+    def _has_finite_loss(self, run: RecordedRun) -> bool:
+        curve = self._read_curve(run, "test_loss")
+        return curve is not None and bool(np.isfinite(curve[1]).all())
 
     @staticmethod
     def _build_sample(value: float, problem: str, stand_in: str) -> Sample:

@@ -32,7 +32,7 @@ from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveat
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
-from fedsim.metrics.validity import is_global_model_untrained
+from fedsim.metrics.validity import is_global_model_untrained, is_undefined
 from fedsim.scenario.figure import ROUND, Figure
 from fedsim.store.database import RunRow, Store
 
@@ -162,6 +162,11 @@ class MetricCurvesFigure:
                 raise ScenarioError(
                     f"{', '.join(self.metrics)}: not measured, because the global model is partly untrained; "
                     "plot a metric personal_*, which runs with `evaluate.clients` report"
+                )
+            if any(is_undefined(name, run.row.summary) for name in self.metrics for run in self.runs.runs):
+                raise ScenarioError(
+                    f"{', '.join(self.metrics)}: undefined in these runs, as without positive examples; plot another "
+                    "metric, such as test_loss"
                 )
             raise ScenarioError("the selected runs have no metric values to plot yet; wait for their first evaluation")
         fractions = [

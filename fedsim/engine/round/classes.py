@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from math import nan
 
 import numpy as np
 
@@ -21,10 +22,14 @@ from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.class_scores import CLASSES, MACRO, POSITIVES, ClassScores
-from fedsim.metrics.summary_types import Summary
+from fedsim.metrics.summary_types import Summary, as_summary
+from fedsim.metrics.validity import is_undefined
+from fedsim.task.metrics.average_precision import AveragePrecision
 from fedsim.task.metrics.f1 import F1
 from fedsim.task.metrics.f1_binary import F1Binary
 from fedsim.task.metrics.f1_macro import F1Macro
+from fedsim.task.metrics.precision import Precision
+from fedsim.task.metrics.rates import RateMetric
 
 _MAX_COUNTS = 1 << 24
 """The shares need a count for each client and class."""
@@ -40,6 +45,27 @@ class ReportClasses(RoundFeature):
         for kind, text in () if round else _find_missing_positives(self.loop.experiment):
             self.loop.warn(kind, f"task.metrics: warning: {text}")
         return {}
+
+    def after_evaluation(self, round: int, values: dict[str, float]) -> None:
+        evaluation = self.loop.experiment.client_evaluation
+        # Stored runs leave out a mean of other metrics that no client defines.
+        if evaluation is None or not isinstance(evaluation.evaluator.metric, RateMetric | AveragePrecision):
+            return
+        names = [f"client_{evaluation.evaluator.metric.name}_mean"]
+        # Precision can lose its value, and a view would then take an earlier one for the last.
+        if isinstance(evaluation.evaluator.metric, Precision):
+            names += [name for name in evaluation.metric_names if name in self.loop.latest_results["final"]]
+        values |= {name: nan for name in names if name not in values}
+
+    def finish(self) -> None:
+        final = {"final": self.loop.latest_results["final"]}
+        task = self.loop.experiment.task
+        assert task is not None
+        if any(type(one) is Precision for one in task.metrics or ()) and is_undefined(
+            "test_precision", as_summary(final)
+        ):
+            text = "precision is undefined, because the model predicts no positive; a mean over seeds leaves it out"
+            self.loop.warn_of_whole_run("no_positive_predictions", f"task.metrics: warning: {text}")
 
     def summarize(self) -> Summary:
         experiment = self.loop.experiment
@@ -117,8 +143,12 @@ def _find_missing_positives(experiment: Experiment) -> Iterator[tuple[str, str]]
     if lacks.any():
         names = list_classes(data)[is_binary:]
         missing = join_names_for_message(repr(names[k]) for k in np.flatnonzero(lacks))
-        effects = [f"counts as 0 in {name}" if name in zeros else f"leaves {name} undefined" for name in affected]
-        yield "no_positives", f"the test set has no example of {missing}, which {' and '.join(effects)}"
+        text = f"the test set has no example of {missing}"
+        if zeros:
+            text += f"; this counts as 0 in {', '.join(zeros)}"
+        if undefined := [name for name in affected if name not in (*zeros, "precision")]:
+            text += f"; this leaves {', '.join(undefined)} undefined"
+        yield "no_positives", text
     elif (evaluation := experiment.client_evaluation) is not None and evaluation.evaluator.metric.name in zeros:
         clients = evaluation.evaluator.clients
         if count := _count_clients_without_positives(experiment, clients):

@@ -24,7 +24,7 @@ from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.tenths import collect_tenths, is_tenth
-from fedsim.metrics.validity import NOT_MEASURED, is_global_model_untrained, is_measured
+from fedsim.metrics.validity import NOT_MEASURED, UNDEFINED, is_global_model_untrained, is_measured, is_undefined
 from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
 from fedsim.system.terminal import escape_control_characters
 
@@ -264,7 +264,7 @@ def format_run_result(
     detail = _DETAIL_IF_PRIVATE if is_global_model_untrained(end.summary) else _DETAIL
     shown = {name: value for name, value in final.items() if not detail.fullmatch(name) and not is_tenth(name)}
     table = {
-        catalog.get_title(name): f"{value:.6g}" if is_measured(name, end.summary) else NOT_MEASURED
+        catalog.get_title(name): _format_final(name, value, end.summary)
         for name, value in shown.items()
         if not _is_hidden(catalog.define(name))
     }
@@ -322,6 +322,12 @@ def format_run_result(
     if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten_text(table["run"], max(MIN_RUN_WIDTH, TERMINAL_WIDTH - len("    ") - width))
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()] + _format_tenths(final, catalog)
+
+
+def _format_final(name: str, value: float, summary: Summary) -> str:
+    if not is_measured(name, summary):
+        return NOT_MEASURED
+    return UNDEFINED if is_undefined(name, summary) else f"{value:.6g}"
 
 
 def _describe_variance(section: Mapping[str, Any], latest: Mapping[str, float]) -> dict[str, str]:

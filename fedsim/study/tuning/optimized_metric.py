@@ -11,7 +11,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.registry import MAIN_METRICS, check_target_in_metric_range, explain_unrankable_metric
-from fedsim.metrics.validity import is_measured
+from fedsim.metrics.validity import is_measured, is_undefined
 from fedsim.scenario import EarlyStoppingConfig, Scenario
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,14 @@ def choose_search_metric(runs: Sequence[RunResult], behaviors: Behaviors) -> str
 
 
 def warn_if_not_measured(option: str, metric: str, runs: Iterable[RunResult]) -> None:
-    """Warn if runs are ranked by a meaningless value."""
+    """Warn if runs are ranked by a meaningless or undefined value."""
+    runs = list(runs)
+    if count := sum(is_undefined(metric, run.summary) for run in runs):
+        text = (
+            "%s: %s is undefined in %d of %d trials, as without positive examples or predictions. They rank last, like "
+            "trials that diverged; a metric such as balanced_accuracy always has a value"
+        )
+        log.warning(text, option, metric, count, len(runs))
     if all(is_measured(metric, run.summary) for run in runs):
         return
     log.warning(
