@@ -13,7 +13,7 @@ from contextlib import ExitStack, chdir, redirect_stdout
 from functools import partial
 from io import StringIO
 from pathlib import Path
-from time import process_time
+from time import process_time, thread_time
 from typing import Any
 from unittest.mock import patch
 
@@ -58,9 +58,10 @@ def measure(functions: list[tuple[Any, str]], *arguments: str) -> tuple[float, f
 
     def add_timer(function: Callable[..., Any]) -> Callable[..., Any]:
         def timed(*args: Any) -> Any:
-            start = process_time()
+            # Another thread writes the results meanwhile.
+            start = thread_time()
             result = function(*args)
-            seconds.append(process_time() - start)
+            seconds.append(thread_time() - start)
             return result
 
         return timed
@@ -75,11 +76,12 @@ def measure(functions: list[tuple[Any, str]], *arguments: str) -> tuple[float, f
 
 def main(clients: int = 100_000, repeats: int = 3) -> None:
     report = partial(measure, REPORT, "participation", "tied.yaml")
+    unequal = partial(report, "--set", "strategy={name: fedavg, weights: examples}")
     cases = {
         f"tie of {clients:,} clients": partial(measure, TIE, "schedule", "tied.yaml", "--out", "schedule.npz"),
-        "report, equal weights": partial(report, "--set", "strategy={name: fedavg, weights: uniform}"),
-        "report, unequal weights": report,
-        "report, 100 selected": partial(report, "--set", "participation.select={size: 100}"),
+        "report, equal weights": report,
+        "report, unequal weights": unequal,
+        "report, unequal weights, 100 selected": partial(unequal, "--set", "participation.select={size: 100}"),
         "quickstart": partial(measure, RUN, "run", str(QUICKSTART), "--out", "run", "--overwrite"),
     }
     with tempfile.TemporaryDirectory() as folder, chdir(folder):

@@ -21,8 +21,10 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 
 NUM_PERMUTATIONS = 200
-_MAX_KEPT_REPLIES = 500_000
+# Small cohorts are kept for the permutations, large ones are not, and the others while there is room.
 _MAX_SMALL_COHORT = 50
+_MIN_LARGE_COHORT = 2000
+_MAX_KEPT_REPLIES = 500_000
 _BLOCK_CELLS = 1 << 19
 
 
@@ -79,7 +81,8 @@ class ShiftMeter:
         # With equal weights, a permutation of the schedules only permutes the result.
         if self._are_equal:
             return
-        if len(repliers) <= _MAX_SMALL_COHORT or self._num_kept + len(repliers) <= _MAX_KEPT_REPLIES:
+        has_room = len(repliers) < _MIN_LARGE_COHORT and self._num_kept + len(repliers) <= _MAX_KEPT_REPLIES
+        if has_room or len(repliers) <= _MAX_SMALL_COHORT:
             self._kept.append(repliers)
             self._num_kept += len(repliers)
         else:

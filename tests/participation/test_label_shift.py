@@ -77,7 +77,9 @@ def test_the_shift_follows_from_the_stored_cohorts(changes):
 
 @pytest.mark.parametrize("label", ["pulse", ["moves", "rests"]])
 def test_a_regression_counts_tenths_and_several_labels_their_mix(label):
-    scenario = describe(0, rounds=12, data=save_users() | {"label": label})
+    scenario = describe(
+        0, rounds=12, strategy={"name": "fedavg", "weights": "examples"}, data=save_users() | {"label": label}
+    )
     scenario["model"] = "linear-regression" if label == "pulse" else "linear"
     run = fedsim.run(scenario, out="run")
     targets = list_targets(build_experiment(from_dict(scenario)).data)
