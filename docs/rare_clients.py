@@ -10,7 +10,8 @@ from statistics import fmean
 from typing import Any
 
 from fedsim.analysis.render.figures import render_panels_png
-from fedsim.analysis.results.paired_statistics import Paired, PairedDifference, is_within_margin
+from fedsim.analysis.results.decisions import Paired
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, PairedDifference
 from fedsim.analysis.views.chart import AxisOptions, Boxes, Level, Line, Mark, Plot, label_positions
 
 TASKS = {"rare-clients": "CIFAR-10", "rare-clients-fashion": "Fashion-MNIST"}
@@ -88,19 +89,18 @@ def _pair(comparison: Result, metric: str = "test_accuracy", without: tuple[int,
     margins = {}
     if metric == "test_accuracy" and (tuning := comparison.get("tuning")):
         margins = {label: 100 * margin for label, margin in tuning["margins"].items() if margin is not None}
-    return Paired(
-        scores, comparison["baseline"], level=comparison["difference_level"], margins=margins, better="higher"
-    )
+    level = comparison["difference_level"]
+    family = round((1 - CONFIDENCE_LEVEL) / (1 - level))
+    return Paired(scores, comparison["baseline"], level=level, family=family, margins=margins, better="higher")
 
 
 def _mark(paired: Paired, label: str) -> str:
     """Return a filled triangle if a difference survives the loser's margin, and a hollow one if it is only measured."""
-    difference = paired.differences.get(label)
-    if difference is None or not (difference.sign_if_significant or is_within_margin(difference)):
+    decision = paired.decisions.get(label)
+    if decision is None or decision.outcome == "undecided":
         return ""
-    is_ahead = difference.mean > 0
-    loser = paired.baseline if is_ahead else label
-    if difference.sign_if_significant and loser in paired.margins:
+    is_ahead = decision.interval.mean > 0
+    if decision.is_decided and not decision.limits:
         return "▲" if is_ahead else "▼"
     return "△" if is_ahead else "▽"
 

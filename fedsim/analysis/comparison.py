@@ -84,10 +84,7 @@ class Comparison(ComparisonStatistics):
 
     @cached_property
     def curves_by_time_and_updates(self) -> list[TrainingBudgetCurves]:
-        """The main metric, such as test accuracy, as a function of simulated time and of the number of client updates.
-
-        The list is empty unless all compared runs simulate time.
-        """
+        """The main metric against simulated time and against client updates, if all runs simulate time."""
         return build_budget_curves(self._budget_metric, self._results)
 
     @cached_property
@@ -112,7 +109,7 @@ class Comparison(ComparisonStatistics):
         return f"Comparison({self.name}: {labels}; {count_noun(len(self.seeds), 'seed')}; {self.folder})"
 
     def __str__(self) -> str:
-        return render_text(build_answer(self), ANSWER_WIDTH)
+        return render_text(build_answer(self, ANSWER_WIDTH), ANSWER_WIDTH, wraps_names=False)
 
     def _repr_html_(self) -> str:
         name, folder = (escape(escape_control_characters(str(text))) for text in (self.name, self.folder))
@@ -121,11 +118,9 @@ class Comparison(ComparisonStatistics):
         return f"{heading}{build_answer(self).as_html()}<details><summary>All tables</summary>{details}</details>"
 
     def as_json(self) -> dict[str, Any]:
-        """Return the results of a strategy comparison as a dict for comparison.json.
-
-        The dict includes each run's values, so the statistics can be recomputed.
-        """
+        """Return the content of comparison.json. It has each run's values, so the statistics can be recomputed."""
         strategies = []
+        decisions = {measure.name: self._pair(measure).decisions for measure in self.measures}
         for label, rule in self.strategies.items():
             runs = [
                 {
@@ -146,6 +141,8 @@ class Comparison(ComparisonStatistics):
                 | self._summarize_second_half(measure, label)
                 for measure in self.measures
             }
+            for name, by_label in decisions.items():
+                measures[name]["decision"] = by_label[label].as_json() if label in by_label else None
             strategy: dict[str, Any] = {
                 "label": label,
                 **({"mark": self.difference_notes[label]} if label in self.difference_notes else {}),

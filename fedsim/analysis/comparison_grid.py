@@ -14,6 +14,7 @@ from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_
 from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
 from fedsim.analysis.render.text import render_text
 from fedsim.analysis.results.compared import ComparedRun
+from fedsim.analysis.results.facts import rank_notes
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
 from fedsim.analysis.results.run_set import METHOD, RunSet, is_fraction
 from fedsim.analysis.results.run_sources import read_run_folders
@@ -21,6 +22,7 @@ from fedsim.analysis.results.target_costs import TargetCosts
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import tabulate, to_frame
+from fedsim.analysis.views.table import fit_notes
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
 from fedsim.store.database import RunRow
@@ -89,7 +91,7 @@ class ComparisonGrid:
         return f"ComparisonGrid({self.name}: {len(self.comparisons)} settings; {self.folder})"
 
     def __str__(self) -> str:
-        return format_grid_as_text(self, ANSWER_WIDTH).rstrip("\n") or repr(self)
+        return format_grid_as_text(self) or repr(self)
 
     def _repr_html_(self) -> str | None:
         try:
@@ -143,16 +145,20 @@ def write_grid_files(grid: ComparisonGrid) -> None:
     write_study_figure(grid.folder, [entry.outcome for entry in grid.entries], grid._figure_options)
 
 
-def format_grid_as_text(grid: ComparisonGrid, width: int | None = None) -> str:
-    """Return a study's main table for a terminal, or an empty string if no run has a result."""
+def format_grid_as_text(grid: ComparisonGrid, *, details: bool = False) -> str:
+    """Return what tuning chose and the main table for a terminal, or an empty string if no run has a result."""
     try:
-        table = tabulate(grid._main_table)
+        main = grid._main_table
     except ScenarioError:
         return ""
+    table = tabulate(main)
     # Numbers must not wrap, so the settings move to the rows if they need more room, and then the methods too.
-    keys = grid._main_table.column_keys
-    for rows, columns in ((keys, [METHOD]), ([*keys, METHOD], [])):
+    for rows, columns in ((main.column_keys, [METHOD]), ([*main.column_keys, METHOD], [])):
         body = render_text(replace(table, title="", notes=(), appendix=None)).splitlines()
-        if width and max(map(len, body)) + 2 > width:
-            table = tabulate(build_table(grid._runs, replace(grid._main_table.options, rows=rows, columns=columns)))
-    return render_text(table, width) + "\n"
+        if max(map(len, body)) + 2 > ANSWER_WIDTH:
+            table = tabulate(build_table(grid._runs, replace(main.options, rows=rows, columns=columns)))
+    if not details:
+        caveats = fit_notes(*rank_notes(main.settings, grid._metric), ANSWER_WIDTH)
+        table = replace(table, notes=(*(note for note in table.notes if note not in main.caveats), *caveats))
+    parts = filter(None, (table.appendix, replace(table, appendix=None)))
+    return "\n\n".join(render_text(part, ANSWER_WIDTH, wraps_names=False) for part in parts)

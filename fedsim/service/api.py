@@ -189,7 +189,8 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> Response:
         """Compare runs: a downsampled curve per run, a mean and band per group of seeds, and a table.
 
-        Non-finite values are null. Differences are relative to the first group and paired by seed.
+        Non-finite values are null. Differences are relative to the first group and paired by seed. The runs of
+        a study with `--last` average as many evaluations. A row's `decision` has the simultaneous interval.
         """
         store, ids = state.find_compared(run)
         return JSONResponse(
@@ -261,6 +262,11 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     def groups(rows: Annotated[run_groups.RunList, Depends(read_list)]) -> Response:
         """List groups of runs, with the mean and the standard deviation of the runs' last values."""
         return JSONResponse(rows.to_json())
+
+    @router.get("/verdicts", responses=NOT_FOUND_ERROR)
+    def verdicts(rows: Annotated[run_groups.RunList, Depends(read_list)]) -> Response:
+        """List the verdicts of the first five studies among the rows of /api/groups, with each pair's decision."""
+        return _respond_in_ascii(rows.list_verdicts())
 
     @router.get("/groups/charts", responses=NOT_FOUND_ERROR)
     def group_charts(

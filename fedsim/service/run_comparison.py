@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from shlex import quote
 from typing import Any, Literal
@@ -13,9 +13,10 @@ import numpy as np
 from fedsim.analysis.publish import FORMATS
 from fedsim.analysis.render.dashboard import downsample_metric_curve, render_curve, render_json, to_json_list
 from fedsim.analysis.results.confidence_bands import choose_band
-from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.decisions import Decision, Paired
+from fedsim.analysis.results.grouped import Results, find_last
 from fedsim.analysis.results.main_table import TableOptions, build_table
-from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
 from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.analysis.views.cells import format_interval
@@ -23,6 +24,7 @@ from fedsim.analysis.views.comparison import build_differences_table, plot_metri
 from fedsim.analysis.views.dashboard import AXES
 from fedsim.analysis.views.main_table import tabulate
 from fedsim.analysis.views.tuning import build_choices_table, list_preparations
+from fedsim.metrics.metric import Reduction
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.service.trials import Trials
 from fedsim.store.database import Store
@@ -34,7 +36,8 @@ MAX_SETTING_COLUMNS = 4
 
 def read_results(store: Store, ids: Sequence[str]) -> Results:
     """Group runs that differ only in the seed, in the order of `ids`."""
-    return Results.from_repeats(RunSet(store, sorted(store.runs(ids), key=lambda row: ids.index(row.run))))
+    runs = RunSet(store, sorted(store.runs(ids), key=lambda row: ids.index(row.run)))
+    return replace(Results.from_repeats(runs), last=find_last(runs.runs))
 
 
 def resolve_band(results: Results, band: str) -> str:
@@ -81,19 +84,25 @@ def build_comparison_data(
     averaged = results.describe_averaging(metric)
     percent = is_shown_in_percent(run_set, metric)
     paired = Paired({}, "")
+    decisions = {}
     if results.groups:
-        paired = results.compare(metric, "mean" if averaged else "final")
+        how: Reduction = "mean" if averaged else "final"
+        if run_set.define(metric).over_rounds != "final":
+            results = replace(results, last=1)
+        paired = results.compare(metric, how)
+        if shows_differences(results, metric):
+            decisions = paired.decisions | _keep_baselines_setting(results).compare(metric, how).decisions
     table = []
     texts = []
     declaration = results.runs.catalog.define(metric)
     for label, value in paired.intervals.items():
         intervals = {"value": value}
         row = {"label": label, "value": _serialize(value)}
-        if (difference := paired.differences.get(label)) and shows_differences(results, metric):
-            intervals["difference"] = difference
-            row["difference"] = _serialize(difference, p_holm=paired.p_holm[label]) | {
-                "verdict": difference.sign_if_significant
-            }
+        if decision := decisions.get(label):
+            intervals["difference"] = paired.differences[label]
+            row["difference"] = _serialize(paired.differences[label], p_holm=paired.p_holm[label])
+            row["difference"]["verdict"] = decision.interval.sign_if_significant if decision.is_decided else ""
+            row["decision"] = serialize_decision(decision)
         table.append(row)
         texts.append({key: format_interval(own, declaration, percent) for key, own in intervals.items() if own.count})
     estimate = {"title": results.get_title(metric), "curves": averaged, "table": results.describe_mean(metric)}
@@ -101,21 +110,40 @@ def build_comparison_data(
         "metric": metric,
         "x": axis,
         "level": CONFIDENCE_LEVEL,
+        "last": results.last,
         "band": band,
         "percent": percent,
         "runs": curves,
         "groups": bands,
         "table": table,
         "text": texts,
-        "differences": render_json(build_differences_table(results, metric, paired, percent)),
+        "differences": render_json(build_differences_table(results, metric, paired, decisions, percent)),
         **({"notes": chart.notes} if chart.notes else {}),
         **({"averaged": estimate} if averaged else {}),
     }
 
 
+def _keep_baselines_setting(results: Results) -> Results:
+    """A study decides within each setting, whatever else has been selected beside it."""
+    places = {}
+    for label, (run, *_) in results.groups.items():
+        if run.entry and run.entry.is_current:
+            places[label] = (Path(run.row.folder).parent, run.entry.setting)
+    own = places.get(next(iter(results.groups)))
+    if own is None:
+        return results
+    groups = {label: runs for label, runs in results.groups.items() if places.get(label) == own}
+    return replace(results, groups=groups, described={label: results.methods[label] for label in groups})
+
+
 def _serialize(interval: ConfidenceInterval, **more: float) -> dict[str, Any]:
-    values = {name: value for name, value in asdict(interval).items() if name not in ("down", "up")}
-    return {name: finite_or_none(value) for name, value in (values | more).items()}
+    return {name: finite_or_none(value) for name, value in (asdict(interval) | more).items()}
+
+
+def serialize_decision(decision: Decision) -> dict[str, Any]:
+    """Return a decision with null for the numbers that are not finite."""
+    fields = decision.as_json()
+    return fields | {name: finite_or_none(fields[name]) for name in ("mean", "low", "high")}
 
 
 def is_shown_in_percent(runs: RunSet, metric: str) -> bool:
@@ -136,7 +164,7 @@ def build_main_table(
     first = next(run for run in runs.runs if run.row.run == ids[0])
     percent = any(is_shown_in_percent(runs, metric) for metric in metrics)
     options = TableOptions(metrics=metrics, spread=spread, percent=percent, rank=rank, baseline=first.name_method())
-    main = build_table(runs, options)
+    main = build_table(runs, replace(options, follows_study=True))
     view = tabulate(main)
     table = render_json(view) | {name: FORMATS[name](main) for name in ("latex", "markdown", "csv")}
     table |= {"column_keys": main.column_keys, "tuning": None}

@@ -45,6 +45,7 @@ from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.paper_names import format_setting
 from fedsim.service.run_comparison import MAX_SETTING_COLUMNS
 from fedsim.service.run_index import RunIndex
+from fedsim.service.study_verdicts import list_verdicts
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.search import ARCHIVED, RunFilter, find_runs, name_study
@@ -93,6 +94,16 @@ def _pick_averaged(runs: RunSet, repeats: Iterable[Runs]) -> Runs:
     return [run for seeds in picked.values() for run in seeds.values()]
 
 
+def _find_replaced(store: Store, stored: Iterable[RecordedRun]) -> set[RecordedRun]:
+    """Return the runs that `fedsim table` leaves out, because a later call has trained their method anew."""
+    replaced = set()
+    for runs in _split((run for run in stored if run.entry), lambda run: run.row.folder.rpartition(os.sep)[0]):
+        if earlier := {run for run in runs if run.entry and not run.entry.is_current and run.row.scenario}:
+            kept = RunSet.from_runs(store, runs).group([METHOD, *list_axes(runs)])
+            replaced |= earlier.difference(*kept.values())
+    return replaced
+
+
 class RunList:
     """The rows of one view."""
 
@@ -100,6 +111,8 @@ class RunList:
         self._store = store
         self._view = view
         self._tags: dict[str, dict[str, str]] = json.loads(tags)
+        self._stored = stored
+        self._replaced = _find_replaced(store, stored)
         known = {run.row.run: run for run in stored}
         if any(vars(view.search).values()):
             self._matches = [known[match.run] for match in find_runs(store, view.search) if match.run in known]
@@ -115,6 +128,8 @@ class RunList:
     def _get_value(self, run: RecordedRun, key: str) -> str:
         if key in _OWN_FIELDS:
             return str(_OWN_FIELDS[key](run)) or NO_VALUE
+        if key == METHOD and run in self._replaced:
+            return f"{run.get_value(key)} (replaced)"
         return (self._studies[run] if key == "study" else run.get_value(key)) or NO_VALUE
 
     def _filter(self, runs: Runs) -> Runs:
@@ -304,6 +319,10 @@ class RunList:
     @property
     def _page(self) -> list[Runs]:
         return self._rows[self._view.offset : self._view.offset + self._view.limit]
+
+    def list_verdicts(self) -> list[dict[str, Any]]:
+        """Return the verdicts of the first studies on the page."""
+        return list_verdicts(self._store, (run for runs in self._page for run in runs), self._stored)
 
     def draw(self, pick: Sequence[str], y: str, variance: str, clients: str, drawing: Drawing) -> dict[str, Any]:
         """Return the charts of the page's rows that have a run in `pick`, or else of its first rows."""

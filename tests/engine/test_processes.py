@@ -88,6 +88,20 @@ def test_auto_counts_the_sums_of_a_large_model_whose_steps_are_cheap(nodes, expe
     assert kind == expected
 
 
+@pytest.mark.parametrize(("size", "workers", "word"), [(1, 8, "one client"), (6, 8, "together"), (6, 1, "RAM")])
+def test_auto_gives_the_true_reason_for_one_process(size, workers, word, monkeypatch):
+    monkeypatch.setattr(auto_engine, "count_usable_cores", lambda: 4)
+    monkeypatch.setattr(auto_engine, "count_hosts_that_fit_ram", lambda _: workers)
+    kind, why = choice(
+        data={"dataset": "digits", "clients": 6},
+        model="linear",
+        participation={"kind": "uniform", "size": size},
+        engine={"kind": "auto", "nodes": 1},
+    )
+    assert kind == "serial"
+    assert word in why
+
+
 def test_auto_respects_address_and_host_limit() -> None:
     assert choice(engine={"kind": "auto", "address": "head:6379", "hosts": "auto"})[0] == "ray"
     assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is only one host")

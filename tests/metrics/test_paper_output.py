@@ -28,7 +28,6 @@ from fedsim.analysis.views.comparison import (
     build_comparison_tables,
     build_paper_frame,
     build_paper_table,
-    find_significantly_best_strategy,
 )
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
@@ -56,6 +55,11 @@ def compared(folder: Path, levels: Levels, metric: str = "test_accuracy", failed
     return Comparison("to_y", folder, dict.fromkeys(levels), next(iter(levels)), seeds, tuple(entries))
 
 
+def find_best(comparison):
+    flags = build_paper_frame(comparison).set_index("strategy")[f"{comparison.measures[0].name}_best"]
+    return next(iter(flags.index[flags]), None)
+
+
 def as_latex(comparison):
     return render_latex(build_paper_table(comparison))
 
@@ -74,7 +78,7 @@ CLOSE = {**CLEAR, "mifa": [0.60, 0.75, 0.80]}
 
 def test_winner_is_bold_if_it_beats_all_others_significantly(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR)
-    assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
+    assert find_best(found) == "b&c"
     assert as_latex(found).count(r"\mathbf{") == 1
     assert r"b\&c & $\mathbf{0.722}{\scriptstyle\,\pm\,0.050}$" in as_latex(found)
     assert "| b&c | **0.722** ± 0.050 |" in as_markdown(found)
@@ -84,14 +88,14 @@ def test_all_that_no_other_beats_are_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE)
     assert paired_difference(CLOSE["b&c"], CLOSE["fed_avg"]).p_value < 0.05  # the baseline alone is beaten
     assert paired_difference(CLOSE["b&c"], CLOSE["mifa"]).p_value > 0.05
-    assert find_significantly_best_strategy(found, found.measures[0]) is None
+    assert find_best(found) is None
     assert re.findall(r"^(\S+) & \$\\mathbf", as_latex(found), re.MULTILINE) == [r"b\&c", "mifa"]
     assert re.findall(r"^\| (\S+) \| \*\*", as_markdown(found), re.MULTILINE) == ["b&c", "mifa"]
 
 
 def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR, metric="test_loss")
-    assert find_significantly_best_strategy(found, found.measures[0]) == "fed_avg"
+    assert find_best(found) == "fed_avg"
     assert r"test loss $\downarrow$" in as_latex(found)
 
 
@@ -125,24 +129,24 @@ def test_variances_and_biases_are_means_over_rounds_whatever_their_tag(metric: s
 
 def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, {label: values[:1] for label, values in CLEAR.items()})
-    assert find_significantly_best_strategy(found, found.measures[0]) is None
+    assert find_best(found) is None
     assert "$0.700$" in as_latex(found)
 
 
 def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
-    assert find_significantly_best_strategy(found, found.measures[0]) == "b&c"
+    assert find_best(found) == "b&c"
     assert re.search(r"^mifa & -- ", as_latex(found), re.MULTILINE)
     assert "3 failed runs" in as_markdown(found)
 
 
 def test_latex_table_uses_booktabs_with_complete_rows(tmp_path: Path) -> None:
     lines = re.search(r"\\begin{tabular}.*\\end{tabular}", as_latex(compared(tmp_path, CLEAR)), re.S)[0].splitlines()
-    assert lines[0] == r"\begin{tabular}{@{}lc}"
+    assert lines[0] == r"\begin{tabular}{@{}lcc}"
     assert [lines[k] for k in (1, 3, -2, -1)] == [r"\toprule", r"\midrule", r"\bottomrule", r"\end{tabular}"]
     rows = [lines[2], *lines[4:-2]]
     assert len(rows) == 4
-    assert all(row.endswith(r" \\") and len(re.findall(r"(?<!\\)&", row)) == 1 for row in rows)
+    assert all(row.endswith(r" \\") and len(re.findall(r"(?<!\\)&", row)) == 2 for row in rows)
     assert all("_" not in row.replace(r"\_", "") for row in rows)
 
 

@@ -139,7 +139,7 @@ def test_the_dashboard_decides_by_the_margin(study, margin, verdict):
     finally:
         path.write_text(original)
     assert answer["table"][1]["difference"]["verdict"] == verdict
-    assert ("tuning margin;" in json.dumps(answer["differences"]["rows"])) != bool(verdict)
+    assert ("within margin" in json.dumps(answer["differences"]["rows"])) != bool(verdict)
 
 
 @pytest.mark.slow

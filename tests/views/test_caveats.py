@@ -68,7 +68,7 @@ def test_the_answer_counts_the_runs_that_a_mean_leaves_out():
     whole = compare(a=GOOD, b=GOOD)
     *kept, last = whole.entries
     failed = replace(last, outcome=replace(last.outcome, status="failed", exit_code=1))
-    (note,) = {*build_answer(replace(whole, entries=(*kept, failed))).notes} - {*build_answer(whole).notes}
+    (note,) = {*build_answer(replace(whole, entries=(*kept, failed))).notes[1:]} - {*build_answer(whole).notes}
     assert note.startswith("B:")
     assert "1 failed" in note
 

@@ -49,7 +49,7 @@ def test_a_run_ends_with_its_late_replies_and_unused_clients():
 def test_a_comparison_shows_each_limit_once_also_if_it_trains_nothing(caplog):
     keys = DEADLINE | {"compare": ["fedavg", "gossip"], "evaluate": {"clients": "all"}}
     for _ in range(2):
-        printed = unwrap(study("compare", keys, "--seeds=2"))
+        printed = unwrap(study("compare", keys, "--seeds=2", "--details"))
         for text in ("12 of 24", "3 of 6", "preset: rare", "test_per_client"):
             assert (printed + caplog.text).count(text) == printed.partition("Result of")[2].count(text) == 1
     assert "12 of 24" in call("table", "out")

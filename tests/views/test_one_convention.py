@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.results.paired_statistics import Paired
+from fedsim.analysis.results.decisions import Paired
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 
@@ -25,7 +25,7 @@ METHODS = ["fedavg", "fedstale:beta=0.3", {"name": "slow", "client": {"lr": 1e-4
 
 def find_unbeaten(values, **options):
     by_seed = {label: dict(enumerate(own)) for label, own in values.items()}
-    return Paired(by_seed, "a", better="higher", **options).find_unbeaten("higher", 3)
+    return Paired(by_seed, "a", better="higher", **options).find_unbeaten()
 
 
 def test_a_method_is_unbeaten_unless_it_trails_by_more_than_its_margin():

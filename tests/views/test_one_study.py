@@ -17,6 +17,7 @@ from fedsim.cli import main
 from fedsim.store.database import Store
 from tests.service.conftest import listening
 from tests.service.test_page import BUSY_MS, browser, tab  # noqa: F401
+from tests.views.studies import call
 
 pytestmark = pytest.mark.slow
 
@@ -74,9 +75,9 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
         in_latex = name.replace(LABEL, IN_LATEX).replace("β", r"$\beta$")
         assert re.search(rf"(?m)^{re.escape(in_latex)} & \D*{mean:.3f}", latex)
         assert re.search(rf"(?m)^\| {re.escape(name.replace(LABEL, IN_MARKDOWN))} \| \**{mean:.3f}", markdown)
-        assert re.search(rf"(?m)^  {re.escape(name.partition(' = c')[0])}\D* {mean:.3f} ±", terminal)
+        assert re.search(rf"(?m)^  {re.escape(name)} +{mean:.3f} ", terminal)
     assert all("confidence interval" in text for text in (latex, markdown))
-    assert "± 95 %" in terminal
+    assert "simultaneous 95 %" in terminal
 
     figure = fedsim.figure(out, out=out.parent / "figure.svg")
     colors = [to_hex(line.get_color()) for line in figure.axes[0].lines]
@@ -125,17 +126,22 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
 
 
 def test_the_answer_fits_on_a_screen(study):
-    lines = study[1].splitlines()
-    assert len(lines) <= 30
-    assert max(map(len, lines)) <= 100
-    parts = ("difference to FedAvg", "variance", "MB", "tuning", "FedVARP", "mean model", "table.tex")
+    assert len(study[1].splitlines()) <= 30
+    parts = ("difference to FedAvg", "tuning", "FedVARP", "initial model", "table.tex")
     positions = [" ".join(study[1].split()).index(part) for part in parts]
     assert positions == sorted(positions)
+
+
+def test_the_answer_has_the_late_variance_and_the_traffic(study):
+    with chdir(study[0].parent):
+        tuning = ["--tune=client.lr=0.1,0.5", "--tune-seeds=1"]
+        printed = call("compare", "s.yaml", "--seeds=2", "--parallel=1", "--out=out", "--details", *tuning)
+    lines = printed.partition("Result of")[2].splitlines()
     rounds = pd.concat(map(pd.read_csv, study[0].glob("fedavg-*/rounds.csv")))
     (row,) = (line.split() for line in lines if "baseline" in line)
     late = rounds[rounds["round"] > rounds["round"].max() // 2]
     expected = late.sampling_variance.mean(), (rounds.bytes_up + rounds.bytes_down).sum() / 2e6
-    assert [float(cell) for cell in row[5:7]] == pytest.approx(expected, rel=0.006)
+    assert [float(cell) for cell in row[3:5]] == pytest.approx(expected, rel=0.006)
 
 
 def test_a_label_is_no_formula_and_programs_keep_their_labels(study):

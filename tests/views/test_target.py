@@ -119,11 +119,12 @@ def test_the_verdict_uses_intervals_that_hold_together():
     clearly = (0.70, 0.71, 0.705)
     assert "better" in build_answer(compare(a=base, b=narrowly)).notes[0]
     assert "worse" in build_answer(compare("test_loss", a=base, b=narrowly)).notes[0]
-    assert "nothing" in build_answer(compare(a=base, b=narrowly, c=base)).notes[0]
-    verdict = build_answer(compare(a=base, b=narrowly, c=clearly)).notes[0]
+    assert "No method" in build_answer(compare(a=base, b=narrowly, c=base)).notes[0]
+    answer = build_answer(compare(a=base, b=narrowly, c=clearly))
     low, high = stats.ttest_rel(clearly, base).confidence_interval(0.975)
-    assert f"[{low:.3f}, {high:.3f}]) is worse" in verdict
-    assert "better" not in verdict
+    assert f"[{low:.3f}, {high:.3f}]" in answer.rows[2][2]
+    assert "is worse" in answer.notes[0]
+    assert "better than" not in answer.notes[0]
 
 
 @pytest.mark.slow

@@ -7,13 +7,12 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, Literal
 
+from fedsim.analysis.results.decisions import decide
 from fedsim.analysis.results.paired_statistics import (
     ADVICE,
     CONFIDENCE_LEVEL,
     PairedDifference,
     RoundsToTarget,
-    TunedDifference,
-    allow_for_tuning,
     compute_extra_rounds_to_target,
     log_rank_test,
     paired_difference,
@@ -36,10 +35,7 @@ class PaperClaimResult:
 
     @property
     def verdict_text(self) -> str:
-        """The verdict on a paper's claim as text: "holds", "fails" or "undecided at this power".
-
-        A claim is undecided if the seeds give too little statistical evidence either way.
-        """
+        """The verdict as text: "holds", "fails" or "undecided at this power"."""
         return VERDICT_LABELS[self.verdict]
 
     def as_json(self) -> dict[str, Any]:
@@ -64,13 +60,9 @@ class PaperClaimResult:
 def check_paper_claim(
     claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None, level: float = CONFIDENCE_LEVEL
 ) -> PaperClaimResult:
-    """Test a paper's claim that a method's metric is above, below or near that of another method or a number.
+    """Test a claim that a method's `values`, one per seed, are above, below or near another's or a number.
 
-    `values` holds one value per seed for the claim's method, and `other_values` does so for the other method, if any.
-
-    The claim holds if the confidence interval of the mean difference lies entirely on the claimed side, and fails if it
-    lies entirely on the other side. Otherwise, or with fewer than two seeds, it is undecided. Non-finite values are
-    ignored.
+    It holds or fails if the whole interval of the mean difference lies on one side. Non-finite values are ignored.
 
     >>> claim = Claim(says="a is better", of="a", above="b")
     >>> [check_paper_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
@@ -86,10 +78,13 @@ def check_paper_claim(
 def apply_margins(result: PaperClaimResult, own: float, other: float, better: str | None) -> PaperClaimResult:
     """Leave a claim that one method is above or below another undecided if more tuning could reverse its verdict."""
     claim = result.claim
-    difference = allow_for_tuning(result.difference, own, claim.times * other, better)
-    if claim.comparison_kind == "within" or not isinstance(difference, TunedDifference):
+    if claim.comparison_kind == "within" or result.verdict == "undecided" or better is None or not (own or other):
         return result
-    if _decide_verdict_on_paper_claim(claim, difference.with_margins, difference.count).verdict == result.verdict:
+    bound = claim.by if claim.comparison_kind == "above" else -claim.by
+    found = result.difference
+    # A card's protocol accepts a difference that is the same in all seeds, which has no p-value.
+    excess = PairedDifference(found.mean - bound, found.low - bound, found.high - bound, found.count, 0.0)
+    if decide(excess, better, own, claim.times * other).is_decided:
         return result
     note = f"it {result.verdict} at these settings, but only within a tuning margin; {ADVICE}"
     return replace(result, verdict="undecided", note="; ".join(filter(None, (result.note, note))))
@@ -123,11 +118,9 @@ def check_rounds_to_target_claim(
     other_rounds: Sequence[RoundsToTarget],
     level: float = CONFIDENCE_LEVEL,
 ) -> PaperClaimResult:
-    """Test a paper's claim that one method reaches a target value in fewer or more rounds than another.
+    """Test a claim that one method reaches a target in fewer or more rounds than another.
 
-    If every run reached the target, a paired t-test decides. Otherwise a log-rank test decides, because it can handle
-    runs that never reached the target. The log-rank test only tells which method is faster. A claim about how much
-    faster, such as "twice as fast", then stays undecided.
+    If a run missed the target, a log-rank test replaces the paired t-test. It tells which is faster, but not how much.
     """
     if not any(run.censored for run in (*rounds, *other_rounds)):
         return _decide_verdict_on_paper_claim(
@@ -153,10 +146,9 @@ def check_rounds_to_target_claim(
 def check_claim_against_round_count(
     claim: Claim, rounds: Sequence[RoundsToTarget], level: float = CONFIDENCE_LEVEL
 ) -> PaperClaimResult:
-    """Test a paper's claim that a method reaches a target value in fewer or more than a fixed number of rounds.
+    """Test a claim that a method reaches a target in fewer or more than a fixed number of rounds.
 
-    If a run never reached the target, its last round is used as a lower bound on the rounds needed. Such a run can show
-    that the method needs more rounds than the claimed number. It can never show that the method needs fewer.
+    A run that missed the target counts with its last round, so it can show only that the method needs more.
 
     >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
     >>> check_claim_against_round_count(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict

@@ -227,10 +227,7 @@ class PaperReproductionResult:
 
     @cached_property
     def _published_and_measured_tables(self) -> list[tuple[str, Table]]:
-        """The tables that list a paper's published numbers and the values that fedsim measured when reproducing them.
-
-        Each table is paired with the name of its metric.
-        """
+        """Each table comes after the name of its metric."""
         chosen = build_choices_table(self.results, with_verdicts=True)
         optional = {"published": self.published_numbers_table, "tuning": chosen}
         tables = [(name, table) for name, table in optional.items() if table is not None]
@@ -243,10 +240,7 @@ class PaperReproductionResult:
         return [*tables, *list_measured_tables(self.comparison)]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the results of reproducing a paper's experiment as a dict for card.json.
-
-        It has the verdicts on the paper's claims, the tables, the values of each run, and hashes.
-        """
+        """Return the content of card.json: the verdicts, the tables, the values of each run, and hashes."""
         comparisons = {setting: self._describe_comparison(one) for setting, one in self.comparisons.items()}
         return {
             "card": self.name,
@@ -287,12 +281,7 @@ class PaperReproductionResult:
         return described
 
     def _collect_participation_hashes(self) -> dict[str, str]:
-        """Return hashes of which clients were selected in each round, for the result file of a paper reproduction.
-
-        There is one hash per seed, because all strategies see the same clients for the same seed. A method that ran
-        under different conditions, such as other data, gets its own hashes. Their keys join the method's label and the
-        seed, as in "fedavg 3".
-        """
+        """Methods share a seed's schedule. One that ran under other conditions gets keys such as "fedavg 3"."""
         hashes: dict[str, str] = {}
         for setting, comparison in self.comparisons.items():
             for entry in (entry for entry in comparison.entries if entry.outcome.status != NOT_RUN):

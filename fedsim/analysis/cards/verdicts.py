@@ -4,26 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 
 from fedsim.analysis.results.compared import ComparisonStatistics
-from fedsim.analysis.results.paired_statistics import (
-    ADVICE,
-    PairedDifference,
-    compute_extra_rounds_to_target,
-    is_within_margin,
-)
-from fedsim.analysis.run_result import NOT_RUN
-from fedsim.analysis.views.card import pair_values, read_rounds_to_target
+from fedsim.analysis.results.paired_statistics import ADVICE, PairedDifference
+from fedsim.analysis.views.card import pair_values
 from fedsim.analysis.views.cells import format_difference_with_interval
 from fedsim.analysis.views.table import Table
-from fedsim.analysis.views.verdict import describe_missing_margins, judge, widen
+from fedsim.analysis.views.verdict import describe_missing_margins
 from fedsim.scenario.card import Card
-from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """An added `method` against a `rival`, both by label. `verdict` is better, worse or undecided."""
+    """An added `method` against a `rival`, both by label. `verdict` is better, worse or undecided.
+
+    `outcome` and `limits` are those of its `Decision`.
+    """
 
     setting: str
     method: str
@@ -33,6 +30,8 @@ class Verdict:
     difference: PairedDifference
     level: float
     verdict: str
+    outcome: str = ""
+    limits: tuple[str, ...] = ()
 
 
 def judge_added_methods(
@@ -41,35 +40,26 @@ def judge_added_methods(
     """Yield the verdicts of one setting, in the card's first metric."""
     metric = card.shown_columns[0]
     at = None if card.columns else card.claims[0].at
-    runs = comparison._results.runs
-    better = "lower" if metric == ROUNDS_TO_TARGET else runs.catalog.define(metric).better
     # The same seeds choose the best rival, so the intervals must cover every rival that they could have chosen.
-    paired = widen(pair_values(comparison, metric, at), len(added) * (len(comparison.labels) - 1))
-    begun = [run for run in comparison.entries if run.outcome.status != NOT_RUN]
-    seeds = {label: {run.seed for run in begun if run.label == label} for label in comparison.labels}
+    paired = replace(pair_values(comparison, metric, at), family=len(added) * (len(comparison.labels) - 1))
+    level = paired.simultaneous_level
     roles = {comparison.baseline: ["baseline"]}
     means = {
         label: mean.mean
         for label, mean in paired.intervals.items()
-        if label not in (*added, *card.oracles) and mean.count == len(seeds[label]) > 0
+        if label not in (*added, *card.oracles) and mean.count and not paired.has_lost(label)
     }
-    if means and better:
-        choose = max if better == "higher" else min
+    if means and paired.better:
+        choose = max if paired.better == "higher" else min
         best = choose(means, key=means.__getitem__)
-        is_recorded = any(run.label == best and run.outcome.curves is not None for run in begun)
+        is_recorded = any(run.label == best and run.outcome.curves is not None for run in comparison.entries)
         roles.setdefault(best, []).append("best recorded" if is_recorded else "best of the card")
-    for label in added:
-        for rival, role in roles.items():
-            shared = seeds[label] & seeds[rival]
-            if rival == label or not shared:
-                continue
-            difference = replace(paired, baseline=rival).differences[label]
-            if metric == ROUNDS_TO_TARGET:
-                own = read_rounds_to_target(comparison, label, rival)
-                other = read_rounds_to_target(comparison, rival, label)
-                difference = compute_extra_rounds_to_target(own, other, level=paired.level)
-            side = "" if runs.find_doubts(metric) else judge(difference, better, len(shared))
-            yield Verdict(setting, label, rival, ", ".join(role), metric, difference, paired.level, side or "undecided")
+    for label, (rival, role) in product(added, roles.items()):
+        if rival != label and paired.values[label].keys() & paired.values[rival].keys():
+            decision = paired.judge(label, rival)
+            side = decision.outcome if decision.outcome in ("better", "worse") else "undecided"
+            verdict = Verdict(setting, label, rival, ", ".join(role), metric, decision.interval, level, side)
+            yield replace(verdict, outcome=decision.outcome, limits=tuple(sorted(decision.limits)))
 
 
 def build_verdict_tables(
@@ -87,12 +77,13 @@ def build_verdict_tables(
         columns["verdict"] = [one.verdict for one in own]
         name = results.titles[label]
         notes = [f"The 95 % intervals of a setting are simultaneous over all {len(results.groups)} methods."]
-        if any(is_within_margin(one.difference) for one in own):
+        if any(one.outcome == "within margin" for one in own):
             notes.append(f"Where an undecided interval excludes 0, it lies within the loser's tuning margin; {ADVICE}.")
-        at = None if card.columns else card.claims[0].at
-        margins = pair_values(comparisons[own[0].setting], own[0].metric, at).margins
-        judged = {one: results.titles[one] for one in (label, *(one.rival for one in own))}
-        notes += describe_missing_margins(judged, margins)
+        if any("no margin" in one.limits for one in own):
+            at = None if card.columns else card.claims[0].at
+            margins = pair_values(comparisons[own[0].setting], own[0].metric, at).margins
+            judged = {one: results.titles[one] for one in (label, *(one.rival for one in own))}
+            notes.append(describe_missing_margins(judged, margins))
         if label in card.oracles:
             notes.append(f"{name} reads the true probabilities, which its rivals may have to estimate.")
         title = f"Verdict on {name}: {results.get_title(own[0].metric)}"

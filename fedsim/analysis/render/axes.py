@@ -162,7 +162,7 @@ def _draw_forest_plot(axes: Axes, panel: ForestPlot, styles: Mapping[str, int], 
     axes.set_yticks([])
     axes.set_ylim(count - 0.5, -0.75)
     axes.spines["left"].set_visible(False)
-    axes.set(xlabel="mean over seeds with 95 % interval; filled: the interval excludes zero")
+    axes.set(xlabel=panel.legend)
     axes.margins(x=0.08)
     axes.grid(axis="x", color=GRID_COLOR, lw=0.8)
 

@@ -144,15 +144,9 @@ def render_line_chart_html(panel: MetricSubplot, labels: Mapping[str, int]) -> s
 
 
 def render_forest_plot(panel: ForestPlot, labels: Mapping[str, int]) -> str:
-    """Return an HTML chart that shows each strategy's difference to the baseline as a dot with a confidence interval.
-
-    A filled dot marks a statistically significant difference.
-    """
-    ends = [
-        0.0,
-        *(end for difference in panel.rows.values() for end in (difference.low, difference.mean, difference.high)),
-    ]
-    x = ChartAxis.from_values(np.array(ends))
+    """Return an HTML chart with each strategy's difference to the baseline as a dot with its interval."""
+    ends = [end for row in panel.rows.values() for end in (row.low, row.mean, row.high)]
+    x = ChartAxis.from_values(np.array([0.0, *ends]))
     zero = 100 * float(x.place(0.0))
     rows = []
     for row, (label, difference) in enumerate(panel.rows.items()):
@@ -165,7 +159,7 @@ def render_forest_plot(panel: ForestPlot, labels: Mapping[str, int]) -> str:
     ticks = _render_ticks(x, "x", "left")
     body = (
         f'<div class="forest"><i class="zero" style="left:{zero:.2f}%"></i><ul>{"".join(rows)}</ul>{ticks}</div>'
-        '<p class="across">mean over seeds with 95 % interval; filled: the interval excludes zero</p>'
+        f'<p class="across">{panel.legend}</p>'
     )
     return _wrap_in_html_figure(panel.title, body, "Paired differences; the values are in a table below")
 

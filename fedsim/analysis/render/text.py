@@ -17,8 +17,11 @@ if TYPE_CHECKING:
 LONG_NAME = 22
 
 
-def render_text(table: TableContent, width: int | None = None) -> str:
-    """Return a table with aligned columns, and its bold means in square brackets. Text wraps to fit a `width`."""
+def render_text(table: TableContent, width: int | None = None, *, wraps_names: bool = True) -> str:
+    """Return a table with aligned columns, and its bold means in square brackets. Text wraps to fit a `width`.
+
+    Without `wraps_names`, a row that does not fit is wider instead.
+    """
     header, *body = ([" ".join(str(cell).split()) for cell in row] for row in (table.flat_header, *table.rows))
     widths = [max(map(len, column)) for column in zip(header, *body, strict=True)]
     needed = [
@@ -27,8 +30,11 @@ def render_text(table: TableContent, width: int | None = None) -> str:
     while width and sum(widths) + 2 * len(widths) > width and max(widths) > 1:
         # Prose and long names wrap first, and then headings, so that a number stays on its line.
         urgency = [(own > needed[k], own * (1.5 if k == 0 else 1)) for k, own in enumerate(widths)]
-        long = (k for k in (*range(-table.prose, 0), *range(table.stub)) if widths[k] > LONG_NAME)
-        widths[next(long, urgency.index(max(urgency)))] -= 1
+        wrapped = [*range(-table.prose, 0), *range(table.stub if wraps_names else 0)]
+        long = [k for k in wrapped if widths[k] > LONG_NAME]
+        if not (wraps_names or long or max(urgency)[0]):
+            break
+        widths[long[0] if long else urgency.index(max(urgency))] -= 1
     lines = [part for line in table.title.splitlines() for part in wrap_line(line, width) or [""]]
     for row in (header, *body):
         name = wrap_line(row[0], widths[0], "  " if widths[0] > 10 else "")
@@ -38,7 +44,7 @@ def render_text(table: TableContent, width: int | None = None) -> str:
     for note in table.notes:
         lines += wrap_line("  " + re.sub("^Bold:", "[ ]:", note), width, "    ")
     if table.appendix is not None:
-        lines += ["", render_text(table.appendix, width)]
+        lines += ["", render_text(table.appendix, width, wraps_names=wraps_names)]
     return escape_control_characters("\n".join(lines))
 
 

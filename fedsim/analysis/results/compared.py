@@ -7,9 +7,9 @@ and excluded from the means.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from math import floor, log10, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
+from fedsim.analysis.results.decisions import Paired, compute_level
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Method, assign_styles
 from fedsim.analysis.results.own_runs import PlannedRow, read_own_run
 from fedsim.analysis.results.paired_statistics import (
-    CONFIDENCE_LEVEL,
     ConfidenceInterval,
-    Paired,
     PairedDifference,
     RoundsToTarget,
     compute_extra_rounds_to_target,
@@ -156,8 +155,7 @@ class ComparisonStatistics:
     @property
     def difference_level(self) -> float:
         """The confidence of each difference's interval."""
-        count = max(1, len(self.labels) - 1) if self.simultaneous else 1
-        return 1 - (1 - CONFIDENCE_LEVEL) / count
+        return compute_level(len(self.labels) - 1 if self.simultaneous else 1)
 
     @property
     def labels(self) -> list[str]:
@@ -206,10 +204,12 @@ class ComparisonStatistics:
             methods[label] = Method(name, styles[name], known, conditions, get_margin(self.tuning, label))
         return methods
 
-    def _pair(self, read: Callable[[str], list[float]]) -> Paired:
-        """Pair the values that `read` returns for each label, one per seed."""
-        values = {label: dict(enumerate(read(label))) for label in self.labels}
-        return Paired(values, self.baseline, level=self.difference_level)
+    def _pair(self, measure: ComparisonMetric) -> Paired:
+        values = {label: dict(zip(self.seeds, self.values(measure, label), strict=True)) for label in self.labels}
+        paired = self._results.pair(
+            measure.metric, values, measure.better_direction, is_final=measure.reduction == "final"
+        )
+        return replace(paired, level=self.difference_level, family=len(self.labels) - 1)
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return one strategy's curves of a metric, as a (rounds, values) pair for each seed.
@@ -234,10 +234,7 @@ class ComparisonStatistics:
 
     @cached_property
     def measures(self) -> list[ComparisonMetric]:
-        """The metrics on which the strategies are compared, such as test accuracy.
-
-        Each entry also says whether a run is scored by the metric's final value or by its mean over all rounds.
-        """
+        """The metrics on which the strategies are compared, each with the way in which it scores a run."""
         measures = []
         for metric in self._results.list_table_metrics(self.extra_metrics):
             declaration = self._results.define(metric, self.extra_metrics)
@@ -265,23 +262,16 @@ class ComparisonStatistics:
         return list(by_seed.values())
 
     def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
-        """Return the number of evaluations at the end of a run that are averaged to give a metric's final value.
-
-        The user sets this number with the option `last`. The result is smaller if a run has fewer evaluations.
-        """
+        """Return how many evaluations give a metric's final value: `last`, or fewer if a run has no more."""
         curves = (curve for label in self.labels for curve in self._results.read_curves(measure.metric, label).values())
         return min([self.last, *(int((rounds > 0).sum()) for rounds, _ in curves)])
 
     @cached_property
     def summaries(self) -> dict[str, dict[str, StrategyMetricSummary]]:
-        """The statistics of a comparison, for each metric and strategy.
-
-        They are the mean over seeds, its confidence interval, the difference to the baseline strategy, and a p-value
-        that is adjusted for multiple tests by Holm's method.
-        """
+        """Each strategy's mean and its difference to the baseline, by the name of the measure and by label."""
         by_measure = {}
         for measure in self.measures:
-            paired = self._pair(partial(self.values, measure))
+            paired = self._pair(measure)
             by_measure[measure.name] = {
                 label: StrategyMetricSummary(interval, paired.differences.get(label), paired.p_holm.get(label, nan))
                 for label, interval in paired.intervals.items()
@@ -454,10 +444,7 @@ class ComparisonStatistics:
         return bands
 
     def format_strategy_label(self, label: str) -> str:
-        """Return a strategy's label for result tables.
-
-        A note such as "[different data]" is added if the strategy ran under other conditions than the other strategies.
-        """
+        """Return a strategy's label, with a note such as "[different data]" if it ran under other conditions."""
         return f"{label} [{self.difference_notes[label]}]" if label in self.difference_notes else label
 
     @property

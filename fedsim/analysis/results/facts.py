@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from hashlib import sha256
 from itertools import product
@@ -41,7 +41,8 @@ from fedsim.privacy.description import describe_units_of_epsilon
 
 GENERAL = ""
 NOT_TUNED = "Not tuned. For a fair comparison, add `tune: {budget: 24}` to the scenario."
-MARGIN = "Tuning margin: an allowance for what more tuning could gain. A method is beaten only if it trails by more."
+MARGIN = "Tuning margin: what more tuning could gain. A method is beaten only if it trails by more."
+_NO_ORACLE = "No method was given the true probabilities of participation."
 UNKNOWN = "unknown"
 ZERO_GAP = (
     "a gap of 0 means that the last `spectral_window` rounds did not connect all clients, for example because one was "
@@ -49,6 +50,7 @@ ZERO_GAP = (
 )
 ROUNDING_ERROR = 1e-12
 
+Caveat = Callable[[Results, str, str], Iterator[str]]
 Settings = Mapping[str, Results]
 """The results of a study by the name of their setting, which is empty without `across`."""
 
@@ -293,6 +295,8 @@ CAVEATS = (
     _empty_model,
     _limits_of_tuning,
 )
+_DESCRIPTIONS = (_gossip_mean_model, _average_model)
+"""The caveats that say how a method works, and cast no doubt on a verdict."""
 
 
 def format_mean(results: Results, label: str, metric: str) -> str:
@@ -346,10 +350,29 @@ ANSWER_COLUMNS: dict[str, Callable[[Results, str], str]] = {
 """By heading. A column without any cell is left out."""
 
 
+def rank_notes(settings: Settings, metric: str) -> tuple[list[str], list[str]]:
+    """Return the notes that could change the conclusion about a metric, the gravest first, and then the others."""
+    doubts = (caveat for caveat in CAVEATS if caveat not in _DESCRIPTIONS)
+    major = [note for caveat in doubts for note in _word_caveats(settings, [caveat], [metric, GENERAL])]
+    major += _describe_study(settings)
+    minor = _word_caveats(settings, _DESCRIPTIONS, [metric, GENERAL])
+    if _NO_ORACLE in major:
+        major.remove(_NO_ORACLE)
+        minor.append(_NO_ORACLE)
+    return major, minor
+
+
 def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
     """Return each caveat once, after the methods and settings that it concerns unless these are all."""
+    notes = _word_caveats(settings, CAVEATS, metrics)
+    if ERROR_RATIO in metrics and (probed := [*_count_probed_rounds(settings)]):
+        notes.insert(0, f"Update error: {describe_update_error(probed)}.")
+    return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
+
+
+def _word_caveats(settings: Settings, caveats: Iterable[Caveat], metrics: Iterable[str]) -> list[str]:
     places: dict[str, dict[str, dict[str, None]]] = {}
-    for caveat, metric, (setting, results) in product(CAVEATS, metrics, settings.items()):
+    for caveat, metric, (setting, results) in product(caveats, metrics, settings.items()):
         for label, method in results.methods.items():
             for text in caveat(results, label, metric):
                 places.setdefault(text, {}).setdefault(method.name, {})[setting] = None
@@ -359,10 +382,9 @@ def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
         names = [name if len(own) == counts[name] else f"{name} in {'; '.join(own)}" for name, own in methods.items()]
         by_subject.setdefault("" if counts.keys() == {*names} else ", ".join(names), []).append(text)
     notes = [_as_sentence(text) for text in by_subject.pop("", ())]
-    notes += [" ".join([f"{who}: {first}.", *map(_as_sentence, more)]) for who, (first, *more) in by_subject.items()]
-    if ERROR_RATIO in metrics and (probed := [*_count_probed_rounds(settings)]):
-        notes.insert(0, f"Update error: {describe_update_error(probed)}.")
-    return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
+    for who, (first, *more) in by_subject.items():
+        notes.append(" ".join([f"{who}: {first}.", *map(_as_sentence, more)]))
+    return notes
 
 
 def _count_probed_rounds(settings: Settings) -> Iterator[int]:
@@ -397,4 +419,4 @@ def _describe_study(settings: Settings) -> Iterator[str]:
     if told := dict.fromkeys(name for name, preparation in prepared if preparation.knows_probabilities):
         yield f"These methods were given the true probabilities of participation: {', '.join(told)}."
     elif is_tuned:
-        yield "No method was given the true probabilities of participation."
+        yield _NO_ORACLE

@@ -6,7 +6,7 @@ A group counts the latest successful run of each seed. If none succeeded, it has
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import nan
@@ -14,13 +14,12 @@ from math import nan
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
-from fedsim.analysis.results.methods import Method, TuningMargin
-from fedsim.analysis.results.paired_statistics import Paired
+from fedsim.analysis.results.decisions import Limit, Paired
+from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.run_grouping import label_groups
 from fedsim.analysis.results.run_set import (
     RecordedRun,
     RunSet,
-    find_preparation,
     get_global_model_metric,
     note_training_examples,
     pick_run_per_seed,
@@ -55,14 +54,18 @@ def reduce_curve(curve: Series, how: Reduction, last: int = 1) -> float:
     return float(trained[-count:].mean())
 
 
-def find_margin(runs: Iterable[RecordedRun]) -> TuningMargin | None:
-    """Return a method's tuning margin, according to the plan of its latest run."""
-    latest_first = sorted(runs, key=lambda run: run.row.started, reverse=True)
-    return next((run.entry.margin for run in latest_first if run.entry and run.entry.preparation), None)
+def find_last(runs: Iterable[RecordedRun]) -> int:
+    """Return the number of final evaluations that the runs' studies averaged, or 1 if they disagree."""
+    counts = {run.entry.design.last for run in runs if run.entry}
+    return counts.pop() if len(counts) == 1 else 1
 
 
 def _describe_method(name: str, style: int, runs: Sequence[RecordedRun]) -> Method:
-    return Method(name, style, find_preparation(runs), margin=find_margin(runs))
+    """The plan of a method's latest run says how it was tuned."""
+    for run in sorted(runs, key=lambda run: run.row.started, reverse=True):
+        if run.entry and run.entry.preparation:
+            return Method(name, style, run.entry.preparation, margin=run.entry.margin)
+    return Method(name, style)
 
 
 @dataclass(frozen=True)
@@ -221,20 +224,42 @@ class Results:
         return {seed: float(values.mean()) for seed, values in late.items() if len(values)}
 
     def compare(self, metric: str, how: Reduction | None = None) -> Paired:
-        """Return the groups' means and their paired differences to the baseline."""
+        """Return the groups' means, and their differences to the baseline with the decisions."""
         values = {label: self.read_values(metric, label, how) for label in self.groups}
-        paired = Paired(values, self.baseline or next(iter(self.groups)))
-        is_final = (how or self.runs.define(metric).over_rounds) == "final"
-        return self.add_margins(paired, metric) if is_final else paired
+        declaration = self.runs.define(metric)
+        return self.pair(metric, values, declaration.better, is_final=(how or declaration.over_rounds) == "final")
 
-    def get_margins(self, metric: str) -> dict[str, float]:
-        """Return the tuning margins that apply to a metric's final values, by label."""
-        margins = {label: method.margin for label, method in self.methods.items()}
-        return {label: margin.value for label, margin in margins.items() if margin and margin.metric == metric}
+    def pair(
+        self, metric: str, values: Mapping[str, Mapping[int, float]], better: str | None, *, is_final: bool
+    ) -> Paired:
+        """Give one number per run all that its decisions depend on. Tuning margins apply only to final values."""
+        runs = [run for group in self.groups.values() for run in group]
+        margins = {label: method.margin for label, method in self.methods.items() if is_final}
+        return Paired(
+            values,
+            self.baseline or next(iter(self.groups)),
+            # To show only some of a study's methods must not narrow their intervals.
+            family=max([len(self.groups), *(run.entry.design.num_methods for run in runs if run.entry)]) - 1,
+            better=better,
+            margins={label: margin.value for label, margin in margins.items() if margin and margin.metric == metric},
+            lost={label for label, own in values.items() if any(run.seed not in own for run in self.groups[label])},
+            obstacles=[*self._find_obstacles(metric, runs, is_final, better)],
+        )
 
-    def add_margins(self, paired: Paired, metric: str) -> Paired:
-        """Let the differences between a metric's final values allow for what more tuning could gain."""
-        return replace(paired, margins=self.get_margins(metric), better=self.runs.catalog.define(metric).better)
+    def _find_obstacles(
+        self, metric: str, runs: Sequence[RecordedRun], is_final: bool, better: str | None
+    ) -> Iterator[Limit]:
+        if not self.runs.find_doubts(metric).keys().isdisjoint(run.row.run for run in runs):
+            yield "unreliable"
+        elif better is None and self.runs.catalog.define(metric).better:
+            yield "not ranked"
+        elif metric.startswith("dp_epsilon"):
+            sections = (run.get_summary_section("privacy") for run in runs)
+            if len({(str(one.get("neighbors")), str(one.get("delta"))) for one in sections if one}) > 1:
+                yield "not ranked"
+        stopping = (run.row for run in runs if is_final and run.get_value("stop.target"))
+        if any("stopped" in (row.status, row.summary.get("status")) for row in stopping):
+            yield "stopped at target"
 
     def compute_band(
         self, metric: str, label: str, kind: str = "ci", max_points: int | None = None, *, smooth: bool = False

@@ -5,25 +5,24 @@ Bold, marks, speed-ups and ranks compare *rivals*: cells that differ only in the
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from math import isfinite, nan
 from typing import Literal, get_args
 
 import numpy as np
 
+from fedsim.analysis.results.decisions import INTERVALS, OBSTACLES, RELATIONS, UNBEATEN, Decision
 from fedsim.analysis.results.facts import GENERAL, Settings, list_caveats
-from fedsim.analysis.results.grouped import Results, find_margin
+from fedsim.analysis.results.grouped import Results, find_last
 from fedsim.analysis.results.measures import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
 from fedsim.analysis.results.paired_statistics import (
     ADVICE,
     CONFIDENCE_LEVEL,
-    UNBEATEN,
-    Paired,
-    PairedRounds,
     compute_t_confidence_interval,
-    is_within_margin,
 )
 from fedsim.analysis.results.run_set import (
     METHOD,
@@ -45,8 +44,7 @@ from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.run_folder.state import MISSING
 
 Spread = Literal["sd", "ci", "none"]
-WORSE = "▽"
-"""The mark of a mean that is significantly worse than the baseline's."""
+MARKS = {"better": "*", "different": "*", "worse": "▽"}
 MAX_CELLS = 100_000
 MAX_DIGITS = 12
 _SHARED_SECTIONS = ("data", "model", "rounds", "validation")
@@ -72,6 +70,8 @@ class TableOptions:
     marks: bool = True
     rank: bool = False
     caption: bool = False
+    follows_study: bool = False
+    """Whether final values average as many evaluations as their study did."""
 
     def __post_init__(self) -> None:
         if self.spread not in get_args(Spread):
@@ -101,7 +101,6 @@ class Cell:
     spread: float = nan
     is_best: bool = False
     is_unbeaten: bool = False
-    is_worse: bool = False
     p_value: float = nan
     p_holm: float = nan
     speedup: float = nan
@@ -110,9 +109,8 @@ class Cell:
     """The number of seeds that a complete cell has."""
     marks: Mapping[str, str] = field(default_factory=dict)
     """As in `RunSet.list_marks`."""
-    margin: float | None = None
-    """The method's tuning margin, if it applies to these values."""
-    is_within_margin: bool = False
+    decision: Decision | None = None
+    """Against the baseline."""
 
     @property
     def values(self) -> dict[int, float]:
@@ -129,16 +127,6 @@ class Cell:
     def stand_in(self) -> str:
         """The data on which the clients' own models were evaluated, if they stand in for a global model."""
         return next((sample.stand_in for sample in self.samples.values() if sample.stand_in), "")
-
-    @property
-    def is_significant(self) -> bool:
-        """Whether the paired difference to the baseline is significant after Holm's correction."""
-        return self.p_holm < 1 - CONFIDENCE_LEVEL
-
-    @property
-    def is_decided(self) -> bool:
-        """Whether the difference is significant, and exceeds the loser's tuning margin."""
-        return self.is_significant and not self.is_within_margin
 
     @property
     def share_lost(self) -> float:
@@ -171,6 +159,8 @@ class MainTable:
     cells: Sequence[Sequence[Cell]]
     notes: list[str] = field(default_factory=list)
     settings: Settings = field(default_factory=dict)
+    caveats: list[str] = field(default_factory=list)
+    """The last of the `notes`."""
 
     @property
     def measures(self) -> list[Measure]:
@@ -226,7 +216,6 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         for column, cell in zip(columns, own, strict=True):
             members = picked.get((*row, *column.place), {}).values()
             cell.marks = runs.list_marks(column.measure.metric, members)
-            cell.margin = _find_margin(column.measure, members)
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
     table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
     baseline = _compare_rivals(table, groups)
@@ -235,16 +224,10 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
     budgets = [measure.budget[0] for measure in measures if measure.budget is not None]
-    table.notes.extend(
-        list_caveats(table.settings, *budgets, *(measure.metric for measure in measures), *update_error, GENERAL)
-    )
+    metrics = (*budgets, *(measure.metric for measure in measures), *update_error, GENERAL)
+    table.caveats.extend(list_caveats(table.settings, *metrics))
+    table.notes.extend(table.caveats)
     return table
-
-
-def _find_margin(measure: Measure, runs: Iterable[RecordedRun]) -> float | None:
-    margin = find_margin(runs)
-    is_final = measure.budget is None and measure.target is None
-    return margin.value if is_final and margin and margin.metric == measure.metric else None
 
 
 def _split_by_setting(
@@ -303,9 +286,10 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
     metrics = [runs.check_metric(name, "--metric") for name in dict.fromkeys(options.metrics or ())]
     if options.target is None:
         budget = None if options.at is None else parse_budget(runs, options.at)
-        measures = [
-            Measure(runs, name, options.last, budget) for name in metrics or [runs.find_main_metric("--metric")]
-        ]
+        measures = []
+        for name in metrics or [runs.find_main_metric("--metric")]:
+            is_averaged = options.follows_study and runs.define(name).over_rounds == "final"
+            measures.append(Measure(runs, name, find_last(runs.runs) if is_averaged else options.last, budget))
     else:
         name, value = parse_amount(options.target, "--target", "test_accuracy=0.9")
         name = name or next(iter(metrics), "")
@@ -368,7 +352,7 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
     if table.options.rank and METHOD in table.column_keys:
         raise ScenarioError("--rank: ranks the rows, but the methods are in the columns; swap --rows and --columns")
     contests: dict[tuple[Measure, Coordinates], dict[str, Cell]] = {}
-    members: dict[Coordinates, list[RecordedRun]] = {}
+    members: dict[Coordinates, dict[str, Sequence[RecordedRun]]] = {}
     by_name: dict[str, list[RecordedRun]] = {}
     for row, cells in zip(table.rows, table.cells, strict=True):
         for column, cell in zip(table.columns, cells, strict=True):
@@ -378,18 +362,17 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
             name = ", ".join(place[k] for k in compared)
             rest = tuple(value for k, value in enumerate(place) if k not in compared)
             contests.setdefault((column.measure, rest), {})[name] = cell
-            members.setdefault(rest, []).extend(groups.get(place, ()))
+            members.setdefault(rest, {})[name] = groups.get(place, ())
             by_name.setdefault(name, []).extend(groups.get(place, ()))
     baseline = _find_baseline(table.options.baseline, by_name)
-    for (measure, _), rivals in contests.items():
+    for (measure, rest), rivals in contests.items():
         comparable = {name: cell for name, cell in rivals.items() if cell.stand_in in ("", SHARED_TEST_SET)}
         _rank_cells([*comparable.values()], measure.better)
-        needs_direction = is_estimate(measure.runs.define(measure.metric)) or measure.runs.find_doubts(measure.metric)
-        if baseline in comparable and (measure.better or not needs_direction):
-            _test_against(baseline, comparable, measure)
-        if table.options.bold == "unbeaten" and not measure.runs.find_doubts(measure.metric):
-            _mark_unbeaten(baseline, comparable, measure.better)
-    unequal = {key for runs in members.values() for key in list_differing_keys(runs)} - {*keys}
+        if present := {name: runs for name, runs in members[rest].items() if runs}:
+            results = replace(Results.from_names(measure.runs, present, measure.last), baseline=baseline)
+            _decide_cells(results, {name: comparable[name] for name in present if name in comparable}, measure, table)
+    together = (chain(*by_rival.values()) for by_rival in members.values())
+    unequal = {key for runs in together for key in list_differing_keys(runs)} - {*keys}
     if unequal := {key for key in unequal if key.partition(".")[0] in _SHARED_SECTIONS}:
         table.notes.append(f"The compared runs differ in {', '.join(sorted(unequal)[:8])}.")
     return baseline
@@ -421,56 +404,64 @@ def _rank_cells(cells: Sequence[Cell], better: str | None) -> None:
     sign = -1 if better == "higher" else 1
     # Twelve digits, so that the order of a sum decides no tie.
     scores = [(cell.share_lost, float(f"{sign * cell.mean:.12g}") if cell.values else 0.0) for cell in ranked]
-    first = dict[tuple[float, float], int]()
-    counts = Counter(scores)
-    for position, score in enumerate(sorted(scores)):
-        first.setdefault(score, position)
+    ordered = sorted(scores)
     for cell, score in zip(ranked, scores, strict=True):
-        cell.rank = first[score] + (counts[score] + 1) / 2
-        cell.is_best = first[score] == 0 and not cell.share_lost
+        cell.rank = (bisect_left(ordered, score) + bisect_right(ordered, score) + 1) / 2
+        cell.is_best = score == ordered[0] and not cell.share_lost
 
 
-def _test_against(baseline: str, cells: Mapping[str, Cell], measure: Measure) -> None:
-    margins = {name: cell.margin or 0.0 for name, cell in cells.items()}
+def _decide_cells(results: Results, cells: Mapping[str, Cell], measure: Measure, table: MainTable) -> None:
     values = {name: cell.values for name, cell in cells.items()}
-    paired = Paired(values, baseline, margins=margins, better=measure.better)
+    reached = None
     if measure.target is not None:
-        complete = {name: {} if cell.share_lost else cell.values for name, cell in cells.items()}
-        reached = {
-            name: {seed: s.reached for seed, s in cell.samples.items() if s.reached} for name, cell in cells.items()
-        }
-        paired = PairedRounds(complete, baseline, reached)
+        values = {name: {} if cell.share_lost else cell.values for name, cell in cells.items()}
+        reached = {name: {k: s.reached for k, s in cell.samples.items() if s.reached} for name, cell in cells.items()}
+    is_final = measure.budget is None and measure.target is None
+    paired = replace(results.pair(measure.metric, values, measure.better, is_final=is_final), reached=reached)
+    if cells and table.options.bold == "unbeaten":
+        for name in paired.find_unbeaten():
+            cells[name].is_unbeaten = True
+    needs_direction = is_estimate(measure.runs.define(measure.metric)) or measure.runs.find_doubts(measure.metric)
+    if paired.baseline not in cells or (needs_direction and not measure.better):
+        return
     for name, difference in paired.differences.items():
         cell = cells[name]
         cell.p_value = difference.p_value
         cell.p_holm = paired.p_holm[name]
-        cell.is_within_margin = is_within_margin(difference)
-        cell.is_worse = measure.better == ("lower" if difference.mean > 0 else "higher")
+        cell.decision = paired.decisions[name]
         if measure.target is not None and difference.count and cell.mean:
-            cell.speedup = cells[baseline].mean / cell.mean
+            cell.speedup = cells[paired.baseline].mean / cell.mean
 
 
-def _mark_unbeaten(baseline: str, cells: Mapping[str, Cell], better: str | None) -> None:
-    present = {name: cell for name, cell in cells.items() if cell.samples}
-    values = {name: {} if cell.share_lost else cell.values for name, cell in present.items()}
-    margins = {name: cell.margin or 0.0 for name, cell in present.items()}
-    num_seeds = max((len(cell.samples) for cell in present.values()), default=0)
-    unbeaten = Paired(values, baseline, margins=margins, better=better).find_unbeaten(better, num_seeds)
-    # Holm's correction decides a little more, and bold must not contradict its marks.
-    for name, cell in present.items():
-        if cell.is_decided and len(values[name]) == num_seeds:
-            unbeaten.discard(name if cell.is_worse else baseline)
-    for name in unbeaten:
-        cells[name].is_unbeaten = True
-
-
-def _name_cells_within_margin(table: MainTable) -> Iterator[str]:
+def _explain_marks(table: MainTable, baseline: str) -> Iterator[str]:
+    """Yield the legend of the marks that the table has, and say why others are missing."""
+    keys = (*table.row_keys, *table.column_keys)
+    decisions: list[tuple[str, Decision]] = []
     for row, cells in zip(table.rows, table.cells, strict=True):
         for column, cell in zip(table.columns, cells, strict=True):
-            if cell.is_significant and cell.is_within_margin:
-                keys = *table.row_keys, *table.column_keys
-                place = zip(keys, (*row, *column.place), strict=True)
-                yield " at ".join(value if key == METHOD else format_key_value(key, value) for key, value in place)
+            if cell.decision:
+                decisions.append((" at ".join(map(format_key_value, keys, (*row, *column.place))), cell.decision))
+    if marked := [decision for _, decision in decisions if decision.is_decided]:
+        outcomes = sorted({decision.outcome for decision in marked})
+        used = "; ".join(f"{MARKS[outcome]}: {RELATIONS[outcome]} {baseline}" for outcome in outcomes)
+        scope = "beyond the loser's tuning margin if it has one, and otherwise for the given settings"
+        if not any(decision.limits for decision in marked):
+            scope = "beyond the loser's tuning margin"
+        elif all(decision.limits for decision in marked):
+            scope = "for the given settings"
+        yield f"{used} ({INTERVALS}, {scope})."
+    elif any(not decision.obstacles for _, decision in decisions):
+        yield f"No method is clearly better or worse than {baseline}."
+    if close := dict.fromkeys(name for name, decision in decisions if decision.outcome == "within margin"):
+        yield f"Only a tuning margin leaves {'; '.join(close)} undecided against {baseline}; {ADVICE}."
+    limits = {limit for _, decision in decisions for limit in decision.obstacles}
+    if limits - {"too few seeds"}:
+        yield f"A cell has no mark if {' or if '.join(OBSTACLES[limit] for limit in sorted(limits))}."
+    measure = table.measures[0]
+    last = find_last(measure.runs.runs)
+    is_final = measure.runs.define(measure.metric).over_rounds == "final" and measure.budget is None
+    if decisions and is_final and table.options.target is None and last not in (1, measure.last):
+        yield f"The study's own verdict averages the last {last} evaluations; `--last {last}` gives its marks."
 
 
 def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str]:
@@ -487,16 +478,8 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     table.notes.insert(0, f"{shown[0].upper()}{shown[1:]}: {statistic}.")
     if any(map(options.is_bold, cells)):
         yield UNBEATEN if options.bold == "unbeaten" else "Bold: the best mean."
-    if options.marks and any(cell.is_decided for cell in cells):
-        relation = "better than" if all(c.measure.better or c.is_extra for c in table.columns) else "differs from"
-        meanings = {False: f"*: {relation} {baseline}", True: f"{WORSE}: worse than {baseline}"}
-        used = "; ".join(meanings[is_worse] for is_worse in sorted({c.is_worse for c in cells if c.is_decided}))
-        test = f"paired t-test, Holm's correction, p < {1 - CONFIDENCE_LEVEL:.2g}"
-        if any(cell.margin is not None for cell in cells):
-            test += "; the difference exceeds the loser's tuning margin"
-        yield f"{used} ({test})."
-    if options.marks and (undecided := [*_name_cells_within_margin(table)]):
-        yield f"Only a tuning margin leaves {'; '.join(undecided)} undecided against {baseline}; {ADVICE}."
+    if options.marks:
+        yield from _explain_marks(table, baseline)
     if any(isfinite(cell.speedup) for cell in cells):
         yield f"×: the speed-up over {baseline}."
     if any(cell.problems[UNREACHED] for cell in cells):

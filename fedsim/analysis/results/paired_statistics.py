@@ -10,9 +10,8 @@ A non-finite value marks a run that failed or diverged, and is ignored. `count` 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from functools import cached_property
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from math import ceil, comb, isnan, nan, sqrt
 
 import numpy as np
@@ -24,7 +23,6 @@ ROUNDING = 1e-9
 """Differences whose spread is at most this share of their mean are equal except for rounding."""
 ADVICE = "a larger `tune.budget` may decide it"
 """What to do about a difference that only a tuning margin leaves undecided."""
-UNBEATEN = "Bold: no other method beats this one (paired t-test, Bonferroni's correction, beyond any tuning margin)."
 MAX_RUNS_FOR_EXACT_TEST = 40
 """The log-rank test enumerates all permutations for up to this many runs in both groups together."""
 
@@ -62,10 +60,7 @@ class PairedDifference(ConfidenceInterval):
 
     @property
     def sign_if_significant(self) -> str:
-        """The sign of a difference between two strategies, if the difference is statistically significant.
-
-        The value is "above" or "below" if the whole confidence interval is on that side of zero, and otherwise "".
-        """
+        """The side of zero on which the whole interval lies: "above", "below" or ""."""
         if self.has_no_spread:
             return ""
         if self.low > 0:
@@ -81,33 +76,18 @@ class TunedDifference(PairedDifference):
     up: float
 
     @property
-    def with_margins(self) -> PairedDifference:
-        """The interval, extended by what more tuning could change."""
-        return PairedDifference(self.mean, self.low - self.down, self.high + self.up, self.count, self.p_value)
-
-    @property
     def sign_if_significant(self) -> str:
         """A method counts as beaten only if its loss exceeds its margin at the near end of the interval."""
-        return self.with_margins.sign_if_significant
+        extended = PairedDifference(self.mean, self.low - self.down, self.high + self.up, self.count, self.p_value)
+        return extended.sign_if_significant
 
 
 def allow_for_tuning(difference: PairedDifference, own: float, other: float, better: str | None) -> PairedDifference:
-    """Add the tuning margins of a method and of the `other` one, which is subtracted, to their difference.
-
-    >>> lead = PairedDifference(0.03, 0.01, 0.05, 10, 0.01)
-    >>> [allow_for_tuning(lead, *margins, "higher").sign_if_significant for margins in ((0.02, 0), (0, 0.02))]
-    ['above', '']
-    """
+    """Add the tuning margins of a method and of the `other` one, which is subtracted, to their difference."""
     if better is None or not (own or other):
         return difference
     down, up = (other, own) if better == "higher" else (own, other)
     return TunedDifference(**vars(difference), down=down, up=up)
-
-
-def is_within_margin(difference: PairedDifference) -> bool:
-    """Return whether only a tuning margin leaves a difference undecided."""
-    excludes_zero = not difference.has_no_spread and (difference.low > 0 or difference.high < 0)
-    return excludes_zero and not difference.sign_if_significant
 
 
 def compute_t_critical_value(count: int, level: float = CONFIDENCE_LEVEL) -> float:
@@ -158,7 +138,6 @@ def paired_difference(values: Values, baseline: Values, level: float = CONFIDENC
 
 
 def _compute_t_test_p_value(differences: npt.NDArray[np.float64]) -> float:
-    """Return the two-sided p-value of the t-test that the mean is zero, or NaN if it is undefined."""
     from scipy.special import stdtr
 
     count = len(differences)
@@ -177,7 +156,7 @@ def adjust_p_values_by_holm(p_values: Sequence[float]) -> list[float]:
     >>> adjust_p_values_by_holm([0.01, 0.04, 0.03])
     [0.03, 0.06, 0.06]
     """
-    order = sorted((k for k, p in enumerate(p_values) if p == p), key=lambda k: p_values[k])
+    order = sorted((k for k, p in enumerate(p_values) if not isnan(p)), key=lambda k: p_values[k])
     adjusted = [nan] * len(p_values)
     largest = 0.0
     for rank, k in enumerate(order):
@@ -187,96 +166,10 @@ def adjust_p_values_by_holm(p_values: Sequence[float]) -> list[float]:
 
 
 @dataclass(frozen=True)
-class Paired:
-    """One number per run, by label and seed, with each label's mean and its paired difference to the baseline.
-
-    >>> paired = Paired({"a": {1: 10.0, 2: 20.0, 3: 5.0}, "b": {1: 11.0, 2: 23.0}}, baseline="a")
-    >>> paired.intervals["b"].mean, paired.differences["b"].mean
-    (17.0, 2.0)
-    """
-
-    values: Mapping[str, Mapping[int, float]]
-    baseline: str
-    level: float = field(default=CONFIDENCE_LEVEL, kw_only=True)
-    """The confidence of the differences' intervals."""
-    margins: Mapping[str, float] = field(default_factory=dict, kw_only=True)
-    """The tuning margins that apply to these numbers, in the direction of `better`."""
-    better: str | None = field(default=None, kw_only=True)
-
-    @cached_property
-    def intervals(self) -> dict[str, ConfidenceInterval]:
-        """Each label's mean over its seeds."""
-        return {label: compute_t_confidence_interval([*seeds.values()]) for label, seeds in self.values.items()}
-
-    @cached_property
-    def differences(self) -> dict[str, PairedDifference]:
-        """Each other label's difference to the baseline, over the seeds that both have."""
-        return {
-            label: self._subtract_baseline(label, [seed for seed in seeds if seed in self.values[self.baseline]])
-            for label, seeds in self.values.items()
-            if label != self.baseline
-        }
-
-    @cached_property
-    def p_holm(self) -> dict[str, float]:
-        """The p-values of the differences after Holm's correction."""
-        adjusted = adjust_p_values_by_holm([difference.p_value for difference in self.differences.values()])
-        return dict(zip(self.differences, adjusted, strict=True))
-
-    def find_winner(self, better: str | None, without: Collection[str] = ()) -> str | None:
-        """Return the label whose paired interval beats each rival that has a value, if there is one."""
-        rivals = {
-            name: self.values[name] for name, mean in self.intervals.items() if mean.count and name not in without
-        }
-        if better:
-            for label in rivals:
-                others = replace(self, values=rivals, baseline=label).differences.values()
-                sides = {other.sign_if_significant for other in others}
-                if sides == {"below" if better == "higher" else "above"}:
-                    return label
-        return None
-
-    def find_unbeaten(self, better: str | None, num_seeds: int) -> set[str]:
-        """Return the labels that no other beats, with intervals that are simultaneous over a label's rivals.
-
-        One that lacks a seed is never among them, and beats none. If nothing can be decided, the set is empty.
-        """
-        whole = {label: own for label, own in self.values.items() if self.intervals[label].count >= num_seeds}
-        if better is None or num_seeds < 2 or len(self.values) < 2:
-            return set()
-        level = 1 - (1 - CONFIDENCE_LEVEL) / (len(self.values) - 1)
-        ahead = "above" if better == "higher" else "below"
-        unbeaten = set()
-        for label in whole:
-            rivals = replace(self, values=whole, baseline=label, level=level).differences.values()
-            if all(rival.sign_if_significant != ahead for rival in rivals):
-                unbeaten.add(label)
-        return unbeaten
-
-    def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
-        own, baseline = ([self.values[name][seed] for seed in seeds] for name in (label, self.baseline))
-        difference = paired_difference(own, baseline, self.level)
-        return allow_for_tuning(difference, self.margins.get(label, 0), self.margins.get(self.baseline, 0), self.better)
-
-
-@dataclass(frozen=True)
-class PairedRounds(Paired):
-    """Paired rounds to a target, whose differences allow for the gaps between evaluations."""
-
-    reached: Mapping[str, Mapping[int, RoundsToTarget]]
-
-    def _subtract_baseline(self, label: str, seeds: Sequence[int]) -> PairedDifference:
-        own, baseline = ([self.reached[name][seed] for seed in seeds] for name in (label, self.baseline))
-        return compute_extra_rounds_to_target(own, baseline, level=self.level)
-
-
-@dataclass(frozen=True)
 class RoundsToTarget:
-    """The first evaluated round in which a run reached a target value of a metric, such as 90% accuracy.
+    """The first evaluated round in which a run reached a target, or its last one if it is `censored`.
 
-    The model is not evaluated in every round, so the run may have reached the target before `round`.
-    `evaluation_interval` is the number of rounds between the previous evaluation and `round`. If the run never reached
-    the target, `censored` is True and `round` is its last evaluated round.
+    It may have reached the target in any of the `evaluation_interval` rounds since the previous evaluation.
     """
 
     round: int
@@ -285,11 +178,7 @@ class RoundsToTarget:
 
     @property
     def earliest_round_reaching_target(self) -> int:
-        """The earliest round in which a run may have reached a target metric value, such as 90% accuracy.
-
-        The model is not evaluated in every round, so this is the round after the last evaluation that missed the
-        target.
-        """
+        """The round after the last evaluation that missed the target."""
         return self.round - self.evaluation_interval + 1
 
     def __str__(self) -> str:
@@ -316,14 +205,7 @@ def compute_extra_rounds_to_target(
     times: float = 1.0,
     level: float = CONFIDENCE_LEVEL,
 ) -> PairedDifference:
-    """Return how many more rounds a strategy needs than a baseline to reach a target metric value, paired by seed.
-
-    `runs` and `baseline` hold the number of rounds needed for each seed. The result is NaN if any run never reached the
-    target. The optional factor `times` scales the baseline's rounds. For example, use 0.5 to test the claim that the
-    strategy needs only half as many rounds as the baseline.
-
-    The model is not evaluated in every round, so the exact round in which it reached the target is unknown. The
-    confidence interval and the p-value are conservative to allow for this.
+    """Return how many more rounds `runs` need than `times` the baseline's, paired by seed, or NaN if a run missed.
 
     >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
     >>> apart = compute_extra_rounds_to_target([late, late], [soon, soon])
@@ -382,7 +264,7 @@ def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTar
     )
     with np.errstate(invalid="ignore"):  # The variance may be zero.
         test = logrank(sample, baseline_sample)
-    if test.pvalue == test.pvalue:
+    if not isnan(test.pvalue):
         return float(test.statistic), _compute_permutation_p_value(
             _compute_log_rank_scores([*runs, *baseline]), len(runs)
         )
@@ -391,28 +273,19 @@ def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTar
 
 
 def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
-    """Return each run's score for a log-rank test on the number of rounds needed to reach a target metric value.
-
-    A run has a high score if it reached the target sooner than the other runs.
-    """
+    """A run has a high score if it reached the target sooner than the others."""
     rounds = np.array([run.round for run in runs])
     reached = np.array([not run.censored for run in runs])
     at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
-    # In terms of survival analysis, the event is reaching the target. The score is the run's observed number of events
-    # minus its expected number.
+    # The observed number of events, which are arrivals at the target, minus the expected one.
     scores: npt.NDArray[np.float64] = reached - (at_risk / at_risk.sum(axis=0)).sum(axis=1)
     return scores
 
 
 def _compute_permutation_p_value(scores: npt.NDArray[np.float64], size: int) -> float:
-    """Return the two-sided p-value of a permutation test that two groups of runs have the same mean score.
-
-    `scores` has one number per run. The first `size` runs form one group, and the remaining runs form the other. The
-    p-value is exact for up to `MAX_RUNS_FOR_EXACT_TEST` runs, and estimated by sampling for more runs.
-    """
-    # The test statistic is the sum of the first group's scores. The p-value is the fraction of all groups of `size`
-    # runs whose sum is at least as far from 0. A normal approximation would be overconfident with few seeds. The test
-    # ignores the pairing by seed, which is conservative if runs of the same seed are positively correlated.
+    """Return the share of all groups of `size` runs whose sum of scores is as far from 0 as that of the first."""
+    # A normal approximation would be overconfident with few seeds. The test ignores the pairing by seed, which is
+    # conservative if runs of the same seed are positively correlated.
     extreme = abs(float(scores[:size].sum())) - 1e-9  # Ties must count despite rounding.
     if extreme <= 0:
         return 1.0
@@ -445,9 +318,7 @@ def _compute_all_subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArra
 
 
 def compute_median_rounds_to_target(runs: Sequence[RoundsToTarget]) -> RoundsToTarget:
-    """Return the median over seeds of the number of rounds needed to reach a target value of a metric.
-
-    If fewer than half of the runs reached the target, the result is only a lower bound and is marked `censored`.
+    """Return the median over seeds, which is a `censored` lower bound if fewer than half reached the target.
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 

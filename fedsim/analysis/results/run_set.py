@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.earlier_doubts import find_probe_doubt, infer_doubts
-from fedsim.analysis.results.methods import NUM_COLORS, Preparation, assign_styles
+from fedsim.analysis.results.methods import NUM_COLORS, assign_styles
 from fedsim.analysis.results.own_runs import PlannedRow
 from fedsim.analysis.results.recorded import RecordedRow
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
@@ -296,12 +296,6 @@ def get_global_model_metric(metric: str) -> str:
 def note_training_examples(metric: str, runs: Iterable[RecordedRun]) -> str:
     """Return a suffix for the title of a per-client metric if a run measured it on training examples, or else ""."""
     return mark_training_score(metric, (run.row.summary for run in runs))
-
-
-def find_preparation(runs: Iterable[RecordedRun]) -> Preparation | None:
-    """Return how a method was prepared, according to the plan of its latest run."""
-    latest_first = sorted(runs, key=lambda run: run.row.started, reverse=True)
-    return next((run.entry.preparation for run in latest_first if run.entry and run.entry.preparation), None)
 
 
 def list_differing_keys(runs: Iterable[RecordedRun]) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,15 @@ _OPTIONAL_FIELDS = ("metric", "target", "is_recorded", "tuned_in")
 
 
 @dataclass(frozen=True)
+class Design:
+    """What a study's verdict depends on besides its runs. `last` is the number of evaluations that it averages."""
+
+    last: int = 1
+    num_methods: int = 0
+    num_runs: int = 0
+
+
+@dataclass(frozen=True)
 class PlanEntry:
     """A run's place in a comparison.
 
@@ -42,6 +52,7 @@ class PlanEntry:
     is_recorded : whether a card's record stands in for the run.
     tuned_in : the card whose tuning chose the method's settings, if that is another.
     margin : the method's tuning margin. The file has it beside the preparation, where earlier releases ignore it.
+    design : that of the latest call. The file has `last` at its top level, for the same reason.
     """
 
     method: str
@@ -57,6 +68,7 @@ class PlanEntry:
     is_recorded: bool = False
     tuned_in: str = ""
     margin: TuningMargin | None = None
+    design: Design = Design()
 
     @property
     def name(self) -> str:
@@ -68,7 +80,7 @@ def read_plan(study: Path) -> dict[str, PlanEntry]:
     """Return a study's entries by the name of the run's folder. A missing or damaged file gives none."""
     path = study / PLAN_FILE
     try:
-        return parse_plan(path.read_bytes(), path) if path.is_file() else {}
+        return parse_plan(path.read_bytes(), path.absolute()) if path.is_file() else {}
     except PLAN_ERRORS:
         return {}
 
@@ -83,7 +95,29 @@ def parse_plan(content: bytes, path: Path) -> dict[str, PlanEntry]:
         if margin and not 0 <= margin.value < inf:
             raise ValueError(f"a tuning margin cannot be {margin.value}")
         shared |= {folder: {"preparation": preparation, "margin": margin} for folder in method["folders"]}
-    return {folder: PlanEntry(**entry, **shared.get(folder, {})) for folder, entry in plan["runs"].items()}
+    last = plan["last"] if "last" in plan else _read_earlier_last(path)
+    if not isinstance(last, int) or last < 1:
+        raise ValueError(f"a study cannot average {last} evaluations")
+    current = [entry["method"] for entry in plan["runs"].values() if entry.get("is_current", True)]
+    design = Design(last, len({*current}), len(current))
+    return {
+        folder: PlanEntry(**entry, **shared.get(folder, {}), design=design) for folder, entry in plan["runs"].items()
+    }
+
+
+def _read_earlier_last(plan: Path) -> int:
+    """Up to release 0.11, only a study's results have `last`. A plan that was sent to a service has no folder."""
+    if plan == Path(PLAN_FILE):
+        return 1
+    results = [*plan.parent.glob("comparison.json"), *plan.parent.glob("settings/*/comparison.json")]
+    written = [(path.stat().st_mtime_ns, path) for path in results]
+    return _read_last(*max(written)) if written else 1
+
+
+@lru_cache(maxsize=1_000)
+def _read_last(_modified: int, results: Path) -> int:
+    last = read_json(results).get("last")
+    return last if isinstance(last, int) and last > 1 else 1
 
 
 def read_stored_plan(store: Store, hash: str) -> dict[str, PlanEntry]:
@@ -106,13 +140,14 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
     preparations: dict[int, dict[str, Any]] = {}
     for folder, entry in {**entries, **earlier}.items():
         runs[folder] = {name: value for name, value in vars(entry).items() if value or name not in _OPTIONAL_FIELDS}
-        del runs[folder]["preparation"], runs[folder]["margin"]
+        del runs[folder]["preparation"], runs[folder]["margin"], runs[folder]["design"]
         if entry.preparation is not None:
             shared = preparations.setdefault(id(entry.preparation), {"of": vars(entry.preparation), "folders": []})
             shared["folders"].append(folder)
             if entry.margin is not None:
                 shared["margin"] = vars(entry.margin)
-    plan = {KEY: PLAN_FORMAT.version, "runs": runs, "preparations": [*preparations.values()]}
+    last = max((entry.design.last for entry in entries.values()), default=1)
+    plan = {KEY: PLAN_FORMAT.version, "runs": runs, "last": last, "preparations": [*preparations.values()]}
     if replaced := read_replaced_runs(study):
         plan[REPLACED_KEY] = sorted(replaced)
     if board := read_json(study / PLAN_FILE).get(TUNING_KEY):

@@ -13,8 +13,8 @@ from math import nan
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_band_at
+from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.results.paired_statistics import Paired
 from fedsim.analysis.results.x_axis import (
     BYTES_UP,
     TIME_AXIS,

@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from math import nan
 from operator import itemgetter
 
 from fedsim.analysis.cards.records import RunRecord
 from fedsim.analysis.results.compared import ComparisonStatistics
+from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import format_mean, list_caveats
 from fedsim.analysis.results.paired_statistics import (
-    Paired,
     RoundsToTarget,
     compute_median_rounds_to_target,
     compute_t_confidence_interval,
@@ -53,11 +52,15 @@ def read_rounds_to_target(
     comparison: ComparisonStatistics, label: str, other: str | None = None
 ) -> list[RoundsToTarget]:
     """Return an entry's rounds to the target, for the seeds in which it and `other` have measured its metric."""
-    absent = {run.seed for run in comparison.entries if run.label in (label, other) and run.outcome.status == NOT_RUN}
-    labels = {label, other} & {*comparison.labels}
-    absent |= {seed for seed in comparison.seeds for one in labels if comparison._lacks_target_metric(str(one), seed)}
+    shared = _map_rounds(comparison, other or label)
+    return [rounds for seed, rounds in _map_rounds(comparison, label).items() if seed in shared]
+
+
+def _map_rounds(comparison: ComparisonStatistics, label: str) -> dict[int, RoundsToTarget]:
+    absent = {run.seed for run in comparison.entries if run.label == label and run.outcome.status == NOT_RUN}
+    absent |= {seed for seed in comparison.seeds if comparison._lacks_target_metric(label, seed)}
     by_seed = zip(comparison.seeds, comparison.rounds_to_target[label], strict=True)
-    return [rounds for seed, rounds in by_seed if seed not in absent]
+    return {seed: rounds for seed, rounds in by_seed if seed not in absent}
 
 
 def build_summary_table(
@@ -109,9 +112,20 @@ def name_level(card: Card) -> str:
 
 
 def pair_values(comparison: ComparisonStatistics, metric: str, at: RoundSelector = None) -> Paired:
-    """Pair the entries' values. Final values get the tuning margins that apply to them."""
-    paired = comparison._pair(partial(read_values, comparison, metric, at=at))
-    return comparison._results.add_margins(paired, metric) if at is None else paired
+    """Pair the entries' values in the seeds that have begun, in the family that the card's protocol fixed."""
+    values: dict[str, dict[int, float]] = {}
+    for label in comparison.labels:
+        absent = {run.seed for run in comparison.entries if run.label == label and run.outcome.status == NOT_RUN}
+        by_seed = zip(comparison.seeds, read_values(comparison, metric, label, at), strict=True)
+        values[label] = {seed: value for seed, value in by_seed if seed not in absent}
+    results = comparison._results
+    if metric == ROUNDS_TO_TARGET:
+        reached = {label: _map_rounds(comparison, label) for label in values}
+        paired = Paired(values, comparison.baseline, better="lower", reached=reached)
+    else:
+        paired = results.pair(metric, values, results.runs.define(metric).better, is_final=at is None)
+    family = len(values) - 1 if comparison.simultaneous else 1
+    return replace(paired, level=comparison.difference_level, family=family, lost=())
 
 
 def _name_rows(card: Card, comparison: ComparisonStatistics) -> dict[str, str]:
@@ -159,17 +173,12 @@ def _count_runs(comparison: ComparisonStatistics, label: str) -> str:
 
 
 def _name_winner(card: Card, comparison: ComparisonStatistics, paired: Paired) -> str:
-    """Name the entry that finished every seed, and whose paired interval beats each rival that has a value."""
     if any(run.outcome.status == NOT_RUN for run in comparison.entries):
         return "incomplete"
-    if comparison._results.runs.find_doubts(card.shown_columns[0]):
+    if "unreliable" in paired.obstacles:
         return "unreliable, not ranked"
-    winner = paired.find_winner(
-        comparison._results.runs.catalog.define(card.shown_columns[0]).better, without=card.oracles
-    )
-    if winner is None or paired.intervals[winner].count < len(comparison.seeds):
-        return "no clear winner"
-    return f"{comparison._results.methods[winner].name} wins"
+    winner = paired.find_winner(without=card.oracles)
+    return "no clear winner" if winner is None else f"{comparison._results.methods[winner].name} wins"
 
 
 def _share_columns(tables: Sequence[Table]) -> list[Table]:

@@ -82,11 +82,7 @@ class MetricSubplot:
 
     @property
     def log_y_axis_lower_limit(self) -> float | None:
-        """The y value at which a subplot's confidence bands are cut off on a log axis, or None if the axis is linear.
-
-        A log axis is used for a metric to minimize, such as a loss, if the largest plotted mean is more than 5 times
-        the smallest.
-        """
+        """Where a log axis cuts off the bands, or None. By default, only a loss that spans a factor 5 gets one."""
         low, high = self.positive_y_range
         if self.y.is_log is not None:
             return low / 3 if self.y.is_log else None
@@ -99,6 +95,7 @@ class ForestPlot:
 
     title: str
     rows: Mapping[str, PairedDifference]
+    legend: str = "mean over seeds with 95 % interval; filled: the interval excludes zero"
 
 
 @dataclass(frozen=True)
@@ -272,7 +269,7 @@ def name_methods(panels: Sequence[Chart], methods: Mapping[str, Method]) -> list
         elif isinstance(panel, ForestPlot):
             title, to, baseline = panel.title.partition("difference to ")
             rows = {names.get(label, label): row for label, row in panel.rows.items()}
-            renamed.append(ForestPlot(title + to + names.get(baseline, baseline), rows))
+            renamed.append(replace(panel, title=title + to + names.get(baseline, baseline), rows=rows))
     return renamed
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
+from fedsim.analysis.results.decisions import INTERVALS, UNBEATEN, Decision, Paired
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import (
     ANSWER_COLUMNS,
@@ -15,18 +16,13 @@ from fedsim.analysis.results.facts import (
     MARGIN,
     describe_margin,
     describe_variance,
+    format_mean,
     list_caveats,
     list_chart_caveats,
+    rank_notes,
 )
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.results.paired_statistics import (
-    CONFIDENCE_LEVEL,
-    UNBEATEN,
-    Paired,
-    PairedDifference,
-    compute_median_rounds_to_target,
-    is_within_margin,
-)
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, compute_median_rounds_to_target
 from fedsim.analysis.results.run_set import note_training_examples
 from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
@@ -38,12 +34,13 @@ from fedsim.analysis.views.table import (
     add_columns,
     build_final_values_caption,
     build_paired_table,
+    fit_notes,
     format_cell,
     name_difference,
 )
 from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
-from fedsim.analysis.views.verdict import pair_with_margins, state_verdict
-from fedsim.core.wording import pluralize
+from fedsim.analysis.views.verdict import state_verdict
+from fedsim.core.wording import count_noun
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
 from fedsim.metrics.doubts import get_probed_rule
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -57,41 +54,86 @@ if TYPE_CHECKING:
     from fedsim.analysis.results.compared import ComparisonMetric, ComparisonStatistics
 
 _PAIRING = (
-    "Mean over seeds with 95% confidence interval. Runs are paired by their seeds, and "
-    "p is from the paired t-test, which Holm's method adjusts for multiple comparisons. Above or below means that "
-    "the adjusted p is below 0.05, and that the difference exceeds the loser's tuning margin, if it has one."
+    f"Mean over seeds with 95% confidence interval. The differences are paired by seed, and have {INTERVALS} "
+    "(Bonferroni's correction), which decide. p is from the paired t-test, and Holm's method adjusts it."
 )
 _CHOSEN_TARGET = "No target was set, so fedsim chose one: 95% of the best method's improvement."
+_UNRELIABLE_VARIANCE = "variance (unreliable)"
+_ESSENTIAL_COLUMNS = ("attack success", "epsilon", "tuning margin")
 MAX_PANELS = 6
-_SIDES = {"above": "▲ above", "below": "▼ below", "": ""}
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
 
-def build_answer(comparison: ComparisonStatistics) -> Table:
-    """Return the one table that answers a comparison, with its caveats. `facts.py` has the further columns."""
+def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> Table:
+    """Return the one table that answers a comparison. Its first note is the verdict.
+
+    With a `width`, it has only the columns that fit, and three lines of further notes.
+    """
     results = comparison._results
-    count = len(comparison.seeds)
     main = comparison._main
     if main is None:
         return Table("No run has a result", ("",), ())
-    table = _build_metric_table(comparison, main, ["difference"])
-    columns = {title: [read(results, label) for label in comparison.labels] for title, read in ANSWER_COLUMNS.items()}
-    notes = list_caveats({"": results}, main.metric, SAMPLING_VARIANCE, *results.runs.list_update_error(), GENERAL)
+    paired = comparison._pair(main)
+    table = _build_metric_table(comparison, main, [])
+    if paired.decisions:
+        table = _show_decisions(table, paired, results, main.metric)
+    columns = _list_answer_columns(comparison, main)
+    optional = [title for title in columns if title not in _ESSENTIAL_COLUMNS]
+    while width and optional and _measure_width(add_columns(table, columns)) > width:
+        del columns[optional.pop()]
+    major, minor = rank_notes({"": results}, main.metric)
     for label, name in results.titles.items():
         if excluded := results.describe_excluded(label):
-            notes = (*notes, f"{name}: of its runs, {excluded}; the mean leaves them out.")
-    margins = [describe_margin(method, results.runs.catalog, [main.metric]) for method in results.methods.values()]
-    columns["tuning" if comparison.tuning is None else "tuning margin"] = margins
-    if results.get_margins(main.metric):
-        notes = (MARGIN, *notes)
-    if any(columns["variance"]):
-        notes = (describe_variance(results), *notes)
-    table = add_columns(
-        table, {title: [cell or "–" for cell in cells] for title, cells in columns.items() if any(cells)}
-    )
-    if verdict := state_verdict(comparison, main):
-        notes = (verdict, *notes)
-    return replace(table, title=f"Result of {count} {pluralize('seed', count)}: {table.title}", notes=notes)
+            major.append(f"{name}: of its runs, {excluded}; the mean leaves them out.")
+    definitions = [MARGIN] if paired.margins else []
+    if _UNRELIABLE_VARIANCE in columns and width:
+        major.append("The variance is unreliable for these runs, so it ranks no method; the report says why.")
+    elif columns.keys() & {"variance", _UNRELIABLE_VARIANCE}:
+        definitions.append(describe_variance(results))
+    if width:
+        notes = fit_notes(major, [*definitions, *minor], width)
+    else:
+        on_variance = list_caveats({"": results}, SAMPLING_VARIANCE, *results.runs.list_update_error())
+        notes = [*dict.fromkeys([*major, *definitions, *minor, *on_variance])]
+    if paired.decisions:
+        notes.insert(0, state_verdict(paired, results.titles, results.define(main.metric), with_intervals=False))
+    title = f"Result of {count_noun(len(comparison.seeds), 'seed')}: {table.title}"
+    return replace(add_columns(table, columns), title=title, notes=tuple(notes))
+
+
+def _show_decisions(table: Table, paired: Paired, results: Results, name: str) -> Table:
+    """Replace the intervals of the means by those that decide, so that a table has only one kind."""
+    metric = results.define(name)
+    rows = []
+    for (method, _, *seeds), (label, mean) in zip(table.rows, paired.intervals.items(), strict=True):
+        decision = paired.decisions.get(label)
+        difference = format_difference_with_interval(decision.shown_interval, metric) if decision else "baseline"
+        rows.append((method, str(replace(format_cell(mean, metric), spread="")), difference, *seeds))
+    header = ("", "mean", f"difference to {results.titles[paired.baseline]}", *table.header[2:])
+    return Table(f"{table.title.removesuffix(')')}; {INTERVALS})", header, tuple(rows))
+
+
+def _list_answer_columns(comparison: ComparisonStatistics, main: ComparisonMetric) -> dict[str, list[str]]:
+    """The user's other metrics come first, and then the columns of `facts.py`."""
+    results = comparison._results
+    readers: dict[str, Callable[[Results, str], str]] = {}
+    for measure in comparison.measures:
+        name = measure.metric
+        is_score = name.startswith("test_") and name != "test_loss"
+        if measure != main and (is_score or results.runs.catalog.is_custom(name)):
+            readers[results.get_title(name).removeprefix("test ")] = partial(format_mean, metric=name)
+    for title, read in ANSWER_COLUMNS.items():
+        is_unreliable = title == "variance" and results.runs.find_doubts(SAMPLING_VARIANCE)
+        readers[_UNRELIABLE_VARIANCE if is_unreliable else title] = read
+    columns = {title: [read(results, label) for label in comparison.labels] for title, read in readers.items()}
+    if comparison.tuning is not None:
+        catalog = results.runs.catalog
+        columns["tuning margin"] = [describe_margin(one, catalog, [main.metric]) for one in results.methods.values()]
+    return {title: [cell or "–" for cell in cells] for title, cells in columns.items() if any(cells)}
+
+
+def _measure_width(table: Table) -> int:
+    return sum(2 + max(len(str(cell)) for cell in column) for column in zip(table.header, *table.rows, strict=True))
 
 
 def build_details(comparison: ComparisonStatistics) -> list[Table]:
@@ -122,14 +164,13 @@ def list_measured_tables(comparison: ComparisonStatistics) -> Iterator[tuple[str
 
 def _build_metric_table(comparison: ComparisonStatistics, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
-    paired = comparison._pair(partial(comparison.values, measure))
+    paired = comparison._pair(measure)
     seeds = len(comparison.seeds)
     shown = list(tests)
     if any(mean.count < seeds for mean in paired.intervals.values()):
         shown.append("seeds")
-    return build_metric_table(
-        comparison._results, measure.metric, paired, period, shown, seeds, comparison.extra_metrics
-    )
+    results = comparison._results
+    return build_metric_table(results, measure.metric, paired, period, shown, seeds, comparison.extra_metrics)
 
 
 def build_metric_table(
@@ -143,14 +184,12 @@ def build_metric_table(
 ) -> Table:
     """Return one metric's `build_paired_table` with its title and caveats. `final` says what a final value is."""
     declaration = results.define(metric, requested)
-    period = {"final": final, "mean": results.describe_mean(metric), "cumulative": "the whole run"}[
-        declaration.over_rounds
-    ]
+    periods = {"final": final, "mean": results.describe_mean(metric), "cumulative": "the whole run"}
     direction = f"; {declaration.better} is better" if declaration.better else ""
     if not results.is_tested(metric, requested):
         direction = "; not ranked"
         shown = {"seeds"} & {*shown}
-    title = f"{results.get_title(metric)} ({period}{direction})"
+    title = f"{results.get_title(metric)} ({periods[declaration.over_rounds]}{direction})"
     table = build_paired_table(title, paired, results.titles, shown, results.runs.catalog.define(metric), seeds)
     return replace(table, notes=list_caveats({"": results}, metric))
 
@@ -203,54 +242,44 @@ def build_failed_or_empty_runs_table(comparison: ComparisonStatistics) -> Table 
 def build_paper_table(comparison: ComparisonStatistics) -> Table:
     """Return a table with one row per method and one column per metric."""
     results = comparison._results
-    count = len(comparison.seeds)
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
     for measure in comparison._main_first:
         unit = format_unit(measure.metric, measure.declaration)
-        unbeaten = find_unbeaten_strategies(comparison, measure)
-        summaries = comparison.summaries[measure.name].items()
-        cells = [
-            replace(format_cell(own.interval, measure.declaration or measure.metric), bold=label in unbeaten)
-            for label, own in summaries
-        ]
+        paired = comparison._pair(measure)
+        unbeaten = paired.find_unbeaten()
+        metric = measure.declaration or measure.metric
+        cells = [replace(format_cell(mean, metric), bold=label in unbeaten) for label, mean in paired.intervals.items()]
         heading = f"{measure.title} ({unit})" if unit else measure.title
         heading += note_training_examples(measure.metric, results.runs.runs)
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
-    target_notes = []
+    notes = []
+    if (main := comparison._main) and len(comparison.labels) > 1:
+        verdict = state_verdict(comparison._pair(main), results.titles, results.define(main.metric))
+        notes.append(f"By {main.title}, with {INTERVALS}: {verdict}")
     if (target := comparison.target) is not None:
         heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
         if target.chosen:
-            target_notes.append(_CHOSEN_TARGET)
+            notes.append(_CHOSEN_TARGET)
     # For a reader, the sampling variance stays beside the bias.
     _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
     title = f"{comparison.name}: mean ± half the {CONFIDENCE_LEVEL:.0%} confidence interval"
-    title += f" over {count} {pluralize('seed', count)}"
+    title += f" over {count_noun(len(comparison.seeds), 'seed')}"
     final = [measure for measure in comparison.measures if measure.reduction == "final"]
     if (last := min(map(comparison.count_evaluations_in_final_mean, final), default=1)) > 1:
         title += f"; a run's final value is the mean of its last {last} evaluations"
     title += f"; {len(comparison.failed)} failed runs are excluded." if comparison.failed else "."
     metrics = [measure.metric for measure in comparison.measures]
-    notes = (
-        UNBEATEN,
-        *_state_main_verdict(comparison),
-        *target_notes,
-        *(f"Sampling variance: {results.describe_mean(name)}." for name in metrics if results.describe_averaging(name)),
-        *list_caveats({"": results}, *metrics, GENERAL),
-    )
-    return Table(title, header, tuple(zip(*body, strict=True)), notes, appendix=build_choices_table({"": results}))
-
-
-def _state_main_verdict(comparison: ComparisonStatistics) -> list[str]:
-    main = comparison._main
-    if main is None or not (verdict := state_verdict(comparison, main)):
-        return []
-    return [f"By {main.title}: {verdict[0].lower()}{verdict[1:]}"]
+    if SAMPLING_VARIANCE in metrics and results.describe_averaging(SAMPLING_VARIANCE):
+        notes.append(f"Sampling variance: {results.describe_mean(SAMPLING_VARIANCE)}.")
+    notes += list_caveats({"": results}, *metrics, GENERAL)
+    choices = build_choices_table({"": results})
+    return Table(title, header, tuple(zip(*body, strict=True)), (UNBEATEN, *notes), appendix=choices)
 
 
 def list_bold(comparison: ComparisonStatistics) -> dict[str, list[bool]]:
     """Return the columns of table.csv that say which means the paper's table has in bold."""
-    unbeaten = {measure.name: find_unbeaten_strategies(comparison, measure) for measure in comparison.measures}
+    unbeaten = {measure.name: comparison._pair(measure).find_unbeaten() for measure in comparison.measures}
     return {f"{name}_unbeaten": [label in own for label in comparison.labels] for name, own in unbeaten.items()}
 
 
@@ -259,7 +288,7 @@ def build_paper_frame(comparison: ComparisonStatistics) -> pd.DataFrame:
     frame = comparison.table.copy()
     names = ["seeds"]
     for measure in comparison.measures:
-        frame[f"{measure.name}_best"] = frame.index == find_significantly_best_strategy(comparison, measure)
+        frame[f"{measure.name}_best"] = frame.index == comparison._pair(measure).find_winner()
         names += [measure.name + end for end in ("", "_low", "_high", "_seeds", "_best")]
     if comparison.target is not None:
         frame[ROUNDS_TO_TARGET] = [*map(str, _format_rounds_to_target(comparison))]
@@ -268,33 +297,7 @@ def build_paper_frame(comparison: ComparisonStatistics) -> pd.DataFrame:
     return frame[names].reset_index()
 
 
-def find_significantly_best_strategy(comparison: ComparisonStatistics, measure: ComparisonMetric) -> str | None:
-    """Return the strategy that is significantly better than all others by the paired t-test, or None.
-
-    Strategies without a finished run are ignored. The result is None if neither high nor low values are better,
-    and for epsilons with different neighbors or deltas.
-    """
-    if _are_epsilons_unlike(comparison, measure):
-        return None
-    paired = pair_with_margins(comparison, measure)
-    return replace(paired, level=CONFIDENCE_LEVEL).find_winner(measure.better_direction)
-
-
-def find_unbeaten_strategies(comparison: ComparisonStatistics, measure: ComparisonMetric) -> set[str]:
-    """Return the strategies that no other beats, or none if the metric ranks none."""
-    if _are_epsilons_unlike(comparison, measure) or comparison._results.runs.find_doubts(measure.metric):
-        return set()
-    return pair_with_margins(comparison, measure).find_unbeaten(measure.better_direction, len(comparison.seeds))
-
-
-def _are_epsilons_unlike(comparison: ComparisonStatistics, measure: ComparisonMetric) -> bool:
-    sections = (run.get_summary_section("privacy") for run in comparison._results.runs.runs)
-    units = {(privacy.get("neighbors"), privacy.get("delta")) for privacy in sections if privacy}
-    return measure.name.startswith("dp_epsilon") and len(units) > 1
-
-
 def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellText]:
-    """Yield each method's median rounds to the target, with a note if only some of the seeds reached it."""
     for label in comparison.rounds_to_target:
         if not comparison._is_target_measured(label):
             yield CellText(note=NOT_MEASURED)
@@ -330,7 +333,7 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     main = next((measures[name] for name in scores if name in measures), None)
     if main is not None:
         plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
-    paired = None if main is None else pair_with_margins(comparison, main)
+    paired = None if main is None else comparison._pair(main)
     return arrange_panels(results, plots, paired, comparison._budget_metric, band)
 
 
@@ -367,8 +370,10 @@ def arrange_panels(
 ) -> list[Chart]:
     """Extend curves with the `paired` differences of the first, and with the plots against time and the clients."""
     panels: list[Chart] = [*plots]
-    if plots and paired and (rows := {label: row for label, row in paired.differences.items() if row.count}):
-        panels.insert(2, ForestPlot(f"{plots[0].title}: paired difference to {paired.baseline}", rows))
+    if plots and paired:
+        legend = f"{INTERVALS}; filled: clearly better or worse"
+        if rows := {label: one.shown_interval for label, one in paired.decisions.items() if one.interval.count}:
+            panels.insert(2, ForestPlot(f"{plots[0].title}: paired difference to {paired.baseline}", rows, legend))
     panels = add_time_and_update_count_plots(panels, budget_metric, results, band)
     return [*panels, *build_client_panels(results, band)]
 
@@ -378,27 +383,21 @@ def shows_differences(results: Results, metric: str) -> bool:
     return results.is_tested(metric) or not (results.describe_averaging(metric) or get_probed_rule(metric))
 
 
-def build_differences_table(results: Results, metric: str, paired: Paired, percent: bool) -> Table:
+def build_differences_table(
+    results: Results, metric: str, paired: Paired, decisions: Mapping[str, Decision], percent: bool
+) -> Table:
     """Return the dashboard's paired differences, in which each mean is written with its interval."""
     subject = f"Final {results.get_title(metric)}"
     if percent:
         subject += " (%)"
     if results.describe_averaging(metric):
         subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
-    is_tested = shows_differences(results, metric)
+    elif results.last > 1:
+        subject += f", {build_final_values_caption(results.last, results.last)}"
     shown = ["seeds"]
-    if is_tested:
+    if decisions:
         shown += ["difference", "pairs", "p", "p (Holm)"]
-    table = build_paired_table(
-        _PAIRING, paired, results.titles, shown, write=partial(format_interval, metric=metric, percent=percent)
-    )
-    decided = [label for label, p in paired.p_holm.items() if is_tested and p < 1 - CONFIDENCE_LEVEL]
-    sides = {label: _name_side(paired.differences[label]) for label in decided}
+    write = partial(format_interval, metric=metric, percent=percent)
+    table = build_paired_table(_PAIRING, paired, results.titles, shown, write=write, decisions=decisions)
     table = replace(table, header=("Method", subject, *table.header[2:]))
-    return add_columns(table, {"": [sides.get(label, "") for label in paired.values]})
-
-
-def _name_side(difference: PairedDifference) -> str:
-    if is_within_margin(difference):
-        return "within the tuning margin; a larger budget may decide it"
-    return _SIDES[difference.sign_if_significant]
+    return add_columns(table, {"": [str(decisions.get(label, "")) for label in paired.values]})

@@ -7,7 +7,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.results.digits import Digits, choose_digits
-from fedsim.analysis.results.main_table import WORSE, Cell, Column, MainTable
+from fedsim.analysis.results.main_table import MARKS, Cell, Column, MainTable
 from fedsim.analysis.results.measures import UNREACHED
 from fedsim.analysis.results.run_set import METHOD, format_key_value, shorten_key
 from fedsim.analysis.views.cells import CellText
@@ -48,8 +48,8 @@ def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
         return CellText(note=note)
     digits = _choose_digits(table, column, cell.mean)
     mark = ""
-    if table.options.marks and cell.is_decided:
-        mark = WORSE if cell.is_worse else "*"
+    if table.options.marks and cell.decision:
+        mark = MARKS.get(cell.decision.outcome, "")
     if cell.stand_in:
         mark += "†"
     return CellText(

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import ceil, isfinite
 from operator import itemgetter
+from textwrap import wrap
 from typing import Any
 
+from fedsim.analysis.results.decisions import Decision, Paired
 from fedsim.analysis.results.digits import choose_digits, format_number
-from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval, Paired
+from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval
 from fedsim.analysis.views.cells import CellText, TableContent, format_difference_with_interval
 from fedsim.core.addresses import hide_passwords
 from fedsim.metrics.metric import Metric
 
 MEAN_HEADING = "mean ± 95 % CI"
+NOTE_LINES = 3
 
 
 @dataclass(frozen=True)
@@ -52,11 +56,7 @@ def format_settings(values: Mapping[str, Any]) -> str:
 
 
 def build_final_values_caption(last: int, averaged: int) -> str:
-    """Return a table caption that says whether a run's final metric is its last evaluation or a mean of several.
-
-    `last` is the number of evaluations that the user asked to average. `averaged` is the number actually averaged,
-    which is smaller if a run has fewer evaluations.
-    """
+    """Say what a run's final value is. Fewer than the `last` evaluations are `averaged` if a run has no more."""
     if last == 1:
         return "last round"
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
@@ -86,24 +86,28 @@ def build_paired_table(
     metric: Metric | str = "",
     seeds: int = 0,
     write: Callable[[ConfidenceInterval], str] | None = None,
+    decisions: Mapping[str, Decision] | None = None,
 ) -> Table:
     """Tabulate each method's mean, with those of the columns seeds, difference, pairs, p and p (Holm) that are `shown`.
 
     `names` are by label. A count of seeds is given out of `seeds`, unless that is 0. `write` replaces the usual
-    text of means and differences.
+    text of means and differences. With `decisions`, the differences have their simultaneous intervals.
     """
     keys = [key for key in ("seeds", "difference", "pairs", "p", "p (Holm)") if key in shown]
     rows = []
     for label, mean in paired.intervals.items():
         cells = {"seeds": f"{mean.count}/{seeds}" if seeds else str(mean.count), "difference": "baseline"}
         if difference := paired.differences.get(label):
+            if decisions:
+                difference = decisions[label].shown_interval
             cells["difference"] = write(difference) if write else format_difference_with_interval(difference, metric)
             cells["pairs"] = str(difference.count)
             cells["p"] = "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
             cells["p (Holm)"] = format_number(paired.p_holm[label], ".2g")
         text = write(mean) if write else format_mean_with_interval(mean, metric)
         rows.append((names.get(label, label), text, *(cells.get(key, "") for key in keys)))
-    versus = name_difference(names.get(paired.baseline, paired.baseline), paired.level)
+    level = paired.simultaneous_level if decisions else paired.level
+    versus = name_difference(names.get(paired.baseline, paired.baseline), level)
     return Table(title, ("", MEAN_HEADING, *(versus if key == "difference" else key for key in keys)), tuple(rows))
 
 
@@ -118,6 +122,24 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
     """Return a table with further columns on its right."""
     rows = tuple((*row, *cells) for row, *cells in zip(table.rows, *columns.values(), strict=True))
     return replace(table, header=(*table.header, *columns), rows=rows)
+
+
+def fit_notes(major: Sequence[str], minor: Sequence[str], width: int) -> list[str]:
+    """Return notes for at most `NOTE_LINES` lines. The `major` ones come first, and the others fill the rest."""
+    fitted = []
+    free = NOTE_LINES
+    for index, note in enumerate([*major, *minor][:NOTE_LINES], 1):
+        more = f" (+{len(major) - index} in the report)" if index == NOTE_LINES < len(major) else ""
+        room = max(1, free - (len(major) - index)) if index <= len(major) else 1
+        wrap_note = partial(wrap, width=width - 4 - len(more), break_on_hyphens=False)
+        # A note's first clause has the fact, and later ones a remedy.
+        while len(wrap_note(note)) > room and "; " in note:
+            note = f"{note.rpartition('; ')[0]}."
+        lines = wrap_note(note, max_lines=room, placeholder=" …")
+        if free:
+            fitted.append(" ".join(lines) + more)
+            free -= len(lines)
+    return fitted
 
 
 def split_columns(table: Table, most: int = 5) -> list[Table]:

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fedsim.analysis.results.compared import ComparedRun
 
 ANSWER_WIDTH = 100
+_MAIN_FILES = ("comparison.html", "table.tex", "figure.pdf")
 
 
 def compare(
@@ -246,10 +247,13 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     costs = study._costs
     has_scores = costs is None or details or not isinstance(study, ComparisonGrid)
     typer.echo()
-    if not isinstance(study, ComparisonGrid):
-        typer.echo(f"{render_text(build_answer(study), ANSWER_WIDTH)}\n")
-    elif has_scores:
-        typer.echo(format_grid_as_text(study, ANSWER_WIDTH))
+    if isinstance(study, ComparisonGrid):
+        if has_scores:
+            typer.echo(f"{format_grid_as_text(study, details=details)}\n")
+    elif details:
+        typer.echo(f"{render_text(build_answer(study), ANSWER_WIDTH, wraps_names=False)}\n")
+    else:
+        typer.echo(f"{study}\n")
     if costs is not None:
         table = build_target_table(costs) if has_scores else build_target_answer(costs)
         typer.echo(f"{render_text(table, ANSWER_WIDTH)}\n")
@@ -261,8 +265,11 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     reused = sum(entry.outcome.was_reused for entry in study.entries)
     reuse_note = f", {reused} of them finished before" if reused else ""
     typer.echo(f"{folder}/: {count_noun(len(study.entries), 'run')}{reuse_note}")
-    hint = "" if details else "; --details prints the other tables"
-    typer.echo("\n".join(wrap_line(f"  {', '.join(files)}{hint}", ANSWER_WIDTH, "  ")))
+    listing = ", ".join(files)
+    if not details:
+        first = [name for name in files if name in _MAIN_FILES] or files[:1]
+        listing = f"{', '.join(first)} and {len(files) - len(first)} more; --details prints all notes and tables"
+    typer.echo("\n".join(wrap_line(f"  {listing}", ANSWER_WIDTH, "  ")))
 
 
 def print_failed_or_empty_runs(comparison: Comparison, setting: str = "") -> None:

@@ -74,12 +74,16 @@ def choose_engine(
         )
     if hosts == 1:
         if units == 1:
-            only = unit
+            reason = f"there is only one {unit}"
         elif asked.hosts == 1:
-            only = "host"
+            reason = "there is only one host"
+        elif find_host_limit(experiment, asked.hosts) == 1:
+            reason = "there is only one client per round"
+        elif count_hosts_that_fit_ram(experiment) < 2:
+            reason = "the free RAM holds only one worker"
         else:
-            only = "client per round"
-        return serial, f"serial: there is only one {only}, so more processes would not help"
+            reason = "a round's clients train together in one call"
+        return serial, f"serial: {reason}, so more processes would not help"
     if on_gpu:
         return processes, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
     training_s = estimate_training_seconds(experiment)

@@ -5,6 +5,7 @@ import { listCharts } from "./list_charts.js";
 import { listControls } from "./list_controls.js";
 import { listTable } from "./list_table.js";
 import { listTuning } from "./tuning.js";
+import { listVerdicts } from "./verdicts.js";
 
 const PAGE = 50;
 const POLL_TIMEOUT_MS = 30000;
@@ -51,7 +52,8 @@ export function showList(main, params) {
   const pager = h("nav", { className: "bar pager", "aria-label": "Pages of runs" });
   const actions = h("div", { className: "bar" }, summary, h("span", { className: "spacer" }), all, clear, compare);
   const tuning = listTuning(view);
-  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), tuning.maps, controls.node, charts.node, tuning.links, actions, container, pager);
+  const verdicts = listVerdicts();
+  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), tuning.maps, controls.node, verdicts.node, charts.node, tuning.links, actions, container, pager);
 
   function change(changes) {
     if (closed) return;
@@ -72,6 +74,7 @@ export function showList(main, params) {
       if (closed || request !== latestRequest) return;
       list = content;
       show();
+      if (!view.trials) verdicts.load(buildRequest(view));
     } catch (error) {
       if (request === latestRequest) showError(error);
     }

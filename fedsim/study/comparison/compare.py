@@ -21,7 +21,7 @@ from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.participation import do_runs_differ_in_participants
 from fedsim.analysis.results.search_maps import write_board
-from fedsim.analysis.results.study_plan import PlanEntry, read_plan, write_plan
+from fedsim.analysis.results.study_plan import Design, PlanEntry, read_plan, write_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin, summarize_tuning
 from fedsim.core import ScenarioError, Strategy
@@ -362,7 +362,7 @@ def _run_seeds(
                 for part in parts:
                     _validate_scenarios_with_data(validator, study.seeds[0], part.scenarios, part.input_hashes)
         folders[:] = [(finished.get(index) or jobs[index]).folder for index in range(len(plan))]
-        styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), study))
+        styles.update(_record_plan(folder, dict(zip(folders, plan, strict=True)), study, last))
         for index, result in finished.items():
             record(index, result)
 
@@ -514,7 +514,7 @@ def _locate_setting(study: Path, setting: Setting) -> Path:
 
 
 def _record_plan(
-    study: Path, runs: Mapping[Path, tuple[_SettingPlan, str, PlannedRun]], plan: ComparisonPlan
+    study: Path, runs: Mapping[Path, tuple[_SettingPlan, str, PlannedRun]], plan: ComparisonPlan, last: int
 ) -> dict[str, int]:
     """Write the study's plan, and return the methods' curve styles. Those of earlier calls stay as they are."""
     earlier = {entry.method: entry.style for entry in read_plan(study).values()}
@@ -529,7 +529,7 @@ def _record_plan(
             prepared[place] = describe_preparation(label, run.scenario.strategy, part.tuning)
         entry = PlanEntry(name, styles[name], part.setting.values, run.scenario.seed, label == plan.baseline)
         entry = replace(entry, preparation=prepared[place], margin=get_margin(part.tuning, label))
-        entries[folder.name] = replace(entry, metric=plan.metric or "", target=target)
+        entries[folder.name] = replace(entry, metric=plan.metric or "", target=target, design=Design(last))
     write_plan(study, entries)
     return styles
 
