@@ -112,6 +112,14 @@ def empty_dataset_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[No
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def own_folder_of_secrets(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the tokens of the tests' runs out of the user's home folder."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[str]:
     """The address of a running Ray cluster of this machine."""

@@ -73,9 +73,13 @@ def restore_password(address: str, *, reads_environment: bool = True) -> str:
     if address in _given:
         return _given[address]
     if reads_environment and is_masked(address):
-        equal = (value for value in os.environ.values() if hide_address_password(value) == address != value)
-        return next(equal, address)
+        return find_in_environment(address) or address
     return address
+
+
+def find_in_environment(masked: str) -> str | None:
+    """Return the value of an environment variable that holds this address with its password."""
+    return next((value for value in os.environ.values() if hide_address_password(value) == masked != value), None)
 
 
 def drop_mask(address: str) -> str:

@@ -35,6 +35,8 @@ MANIFEST_FILE = "manifest.json"
 """The file in each checkpoint that names its run."""
 MEMORY_FOLDER = "memory"
 BACKUP_FOLDER = ".earlier"
+USER_FILES_NOTE = ".user-files.json"
+"""Lists the user's files under a run's names while no summary tells them from the run's."""
 TRACKER_FOLDERS = ("tensorboard", "wandb")
 
 ROUND_TABLES = (ROUNDS_FILE, SCALARS, CLIENT_VALUES)
@@ -43,6 +45,8 @@ _RESULTS = (SCENARIO_FILE, METADATA_FILE, *ROUND_TABLES, EVENT_LOG, PARAMS_FILE,
 BACKED_UP_FILES = (*_RESULTS, COHORTS_FILE)
 """What a resumed run overwrites, and therefore keeps in `BACKUP_FOLDER` until it ends."""
 CHECKSUMMED_FILES = (*_RESULTS, PREPROCESSING_FILE, EXAMPLES_FILE, POPULATION_FILE, BRANCH_FILE, COHORTS_FILE)
+OPTIONAL_FILES = (CLIENT_MODELS_FILE, COHORTS_FILE, SCALARS, CLIENT_VALUES, EXAMPLES_FILE, BRANCH_FILE)
+"""What only some runs write. The others leave these names to the user."""
 CHECKSUMMED_FOLDERS = (CODE_FOLDER, ADAPTER_FOLDER, MERGED_MODEL_FOLDER, CHECKPOINT_FOLDER)
 RUN_OUTPUT_NAMES = (
     *CHECKSUMMED_FILES,
@@ -52,6 +56,7 @@ RUN_OUTPUT_NAMES = (
     LOCK_FILE,
     ERROR_LOG,
     BACKUP_FOLDER,
+    USER_FILES_NOTE,
     RAY_LOG,
     SPOOL_FILE,
     SERVICE_SPOOL_FILE,

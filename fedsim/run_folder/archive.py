@@ -24,7 +24,7 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError
-from fedsim.core.addresses import hide_address_password, remember_password
+from fedsim.core.addresses import hide_address_password, hide_passwords, remember_password
 from fedsim.core.config.input_files import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import (
@@ -72,7 +72,11 @@ def upload_run_files(checkpoint: RemoteCheckpointFolder, folder: Path, inputs: S
         with ZipFile(Path(name, ARCHIVE_FILE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
             archive.writestr(INPUT_INDEX_FILE, json.dumps(index))
             for file in RUN_FILES:
-                if (path := locate_file(folder, file)).is_file():
+                path = locate_file(folder, file)
+                if file in (SCENARIO_FILE, METADATA_FILE) and path.is_file():
+                    # A folder of release 0.10 may hold passwords.
+                    archive.writestr(file, hide_passwords(path.read_text("utf-8")))
+                elif path.is_file():
                     archive.write(path, file)
         checkpoint.upload_file(Path(name, ARCHIVE_FILE), ARCHIVE_FILE)
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Unpack
 
+from fedsim.core.addresses import hide_address_password
 from fedsim.core.run_files import (
     BACKUP_FOLDER,
     CHECKPOINT_FOLDER,
@@ -23,10 +24,11 @@ from fedsim.core.run_files import (
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
-from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.kept_passwords import forget_addresses, locate_passwords
+from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata, keep_passwords
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.scenario import Scenario, dump, to_mapping
-from fedsim.scenario.serialization import hide_scenario_passwords
+from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write, create_folder_atomically, hash_file, reporting_disk_errors
 
 
@@ -48,6 +50,19 @@ def find_original(folder: Path) -> Path | None:
     return None
 
 
+def forget_passwords(folder: Path) -> None:
+    """Remove the passwords that were kept for a folder's run, unless its original or a copy beside it needs them."""
+    run = read_run_id(folder)
+    if run is None or not os.path.lexists(locate_passwords(run)):
+        return
+    home = folder.resolve()
+    others = [Path(str(read_json(folder / METADATA_FILE).get("folder") or home))]
+    with suppress(OSError):
+        others += home.parent.iterdir()
+    if not any(other.resolve() != home and read_run_id(other) == run for other in others):
+        forget_addresses(run)
+
+
 def relabel_copy(folder: Path, old_run: str, run: str, store: str) -> None:
     """Give a user's copy the id `run`, which its checkpoints must have already."""
     home = os.path.abspath(folder)
@@ -61,6 +76,7 @@ def relabel_copy(folder: Path, old_run: str, run: str, store: str) -> None:
 
 def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario, store: str) -> Summary:
     """Copy a run under the id `run` and an equivalent `scenario`, and return the copy's summary."""
+    given = scenario
     scenario = hide_scenario_passwords(scenario)
     summary = read_summary(original)
     home = os.path.abspath(folder)
@@ -73,12 +89,15 @@ def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario
         for manifest in copy.glob(f"{CHECKPOINT_FOLDER}/*/{MANIFEST_FILE}"):
             replace_id(manifest, summary["run"], run=run)
         summary |= {"run": run, "name": scenario.name, "folder": home, "copied_from": str(original), "store": store}
-        return write_summary(copy / SUMMARY_FILE, summary | {CHECKSUMS_KEY: compute_file_checksums(copy)})
+        summary = write_summary(copy / SUMMARY_FILE, summary | {CHECKSUMS_KEY: compute_file_checksums(copy)})
+    keep_passwords(folder, given)
+    return summary
 
 
 def copy_metadata(parent: Path, folder: Path, run: str) -> None:
     """Begin a branch's folder with its parent's metadata, whose first format it keeps."""
     metadata = read_json(parent / METADATA_FILE) | _describe_home(folder, run)
+    metadata["scenario"] = map_addresses(metadata["scenario"], hide_address_password)
     atomic_write(folder / METADATA_FILE, json.dumps(metadata).encode())
 
 

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.addresses import restore_password
+from fedsim.core.addresses import find_in_environment, hide_address_password, remember_password, restore_password
 from fedsim.core.behaviors import KERNELS_OF_0_3, RELEASES, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError
@@ -19,12 +19,19 @@ from fedsim.core.file_formats import KEY
 from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.run_files import (
     METADATA_FILE,
+    SCENARIO_FILE,
 )
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
-from fedsim.scenario.passwords import list_masked_addresses, read_passwords
+from fedsim.scenario.passwords import (
+    find_addresses_in_files,
+    list_addresses_to_keep,
+    list_masked_addresses,
+    read_passwords,
+)
 from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write
 
@@ -71,12 +78,14 @@ def write_run_metadata(
     kernel_rules = KERNEL_RULES
     origin = scenario.origin
     source = None if origin is None else os.path.abspath(Path(origin.folder, Path(origin.file).name))
+    is_new = True
     with suppress(*METADATA_ERRORS):
         began = RunMetadata.read(folder)
+        is_new = False
         first_format = began.first_format
         kernel_rules = began.kernel_rules
         source = began.scenario_file
-    settings = to_mapping(hide_scenario_passwords(scenario))
+    settings = to_mapping(hide_new_passwords(scenario, folder))
     metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
@@ -94,6 +103,29 @@ def write_run_metadata(
         "inputs": [asdict(i) for i in inputs],
     }
     atomic_write(folder / METADATA_FILE, json.dumps(metadata, indent=1).encode())
+    # The driver of a study on a cluster keeps the passwords, and not the worker's machine.
+    if home is None:
+        keep_passwords(folder, scenario, is_new=is_new)
+
+
+def hide_new_passwords(scenario: Scenario, folder: Path) -> Scenario:
+    """Mask a scenario's passwords, except those that the run's folder holds already, which may be their only copy."""
+    hidden = hide_scenario_passwords(scenario)
+    if hidden is scenario:
+        return scenario
+    return hide_scenario_passwords(scenario, but=find_addresses_in_files([folder / SCENARIO_FILE]).values())
+
+
+def keep_passwords(folder: Path, scenario: Scenario, *, is_new: bool = True) -> None:
+    """Keep the passwords of the run in a folder that a resume would find in no file."""
+    addresses = list_addresses_to_keep(to_mapping(scenario))
+    if not is_new:
+        # Whoever passes a password to `resume` in a variable may not want it on the disk.
+        addresses = [address for address in addresses if address not in os.environ.values()]
+    if addresses:
+        metadata = RunMetadata.read(folder)
+        found = find_addresses_in_files(metadata._list_scenario_files(folder))
+        keep_addresses(metadata.run, [address for address in addresses if address not in found.values()])
 
 
 @dataclass(frozen=True)
@@ -160,10 +192,14 @@ class RunMetadata:
         )
 
     def find_passwords(self, folder: Path) -> None:
-        """Let this process know the run's passwords, if its scenario file still has the same addresses."""
+        """Let this process know the run's passwords: those that were kept for it, and those of its scenario file."""
+        # The file, or another run of this process, may have the same address with another token.
+        for address in read_kept_addresses(self.run):
+            remember_password(find_in_environment(hide_address_password(address)) or address)
         read_passwords(list_masked_addresses(self.scenario), self._list_scenario_files(folder))
 
     def _list_scenario_files(self, folder: Path) -> Iterator[Path]:
+        yield folder / SCENARIO_FILE
         before = Path(self.scenario["folder"])
         if isinstance(self.scenario_file, str) and os.path.isfile(self.scenario_file):
             yield Path(self.scenario_file)

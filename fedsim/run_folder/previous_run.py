@@ -27,9 +27,10 @@ from fedsim.run_folder.metadata import (
     FrozenWeightsHash,
     RunMetadata,
 )
+from fedsim.run_folder.reader import read_settings
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
 from fedsim.scenario.hashing import NOT_HASHED, list_current_and_legacy_hashes
-from fedsim.scenario.passwords import list_masked_addresses
+from fedsim.scenario.passwords import list_masked_addresses, list_missing_plugin_addresses, remember_passwords
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.scenario.serialization import map_addresses
 
@@ -89,6 +90,21 @@ class PreviousRun:
         """
         was_last = longer.rounds > self.planned_rounds and self.planned_rounds % longer.evaluate.every
         return self.planned_rounds if was_last else None
+
+
+def explain_missing_passwords(folder: Path, overrides: Overrides = ()) -> str:
+    """Say how to pass the passwords that a run's plugins would lack, if any. No plugin is loaded for this."""
+    missing = []
+    # `read_previous_run` reports a damaged folder.
+    with suppress(*METADATA_ERRORS):
+        RunMetadata.read(folder).find_passwords(folder)
+        remember_passwords(overrides)
+        missing = list_missing_plugin_addresses(read_settings(folder))
+    return "\n".join(
+        f"{folder}: your code needs the password or token of {address}, which only the user and the machine that began "
+        f"the run have; put the whole address into any environment variable, as in ADDRESS='...' fedsim resume {folder}"
+        for address in missing
+    )
 
 
 def read_previous_run(folder: Path) -> PreviousRun:

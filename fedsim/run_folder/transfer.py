@@ -24,6 +24,7 @@ from fedsim.core.run_files import (
     LOCK_FILE,
     MEMORY_FOLDER,
     METADATA_FILE,
+    OPTIONAL_FILES,
     RUN_OUTPUT_NAMES,
     SCENARIO_FILE,
     SPOOL_FILE,
@@ -35,6 +36,8 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.summary import write_summary
+from fedsim.run_folder.metadata import keep_passwords
+from fedsim.run_folder.user_files import require_free_names
 from fedsim.scenario import Scenario, dump, to_mapping
 from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.scenario.serialization import hide_scenario_passwords
@@ -133,12 +136,16 @@ def write_from_worker(
             files[f"{CODE_FOLDER}/{name}"] = source.read_bytes()
     if ERROR_LOG in files or ERROR_LOG not in received:
         write_outputs(folder, {ERROR_LOG: files.pop(ERROR_LOG, None)})
+    # The worker does not know the user's files, unless it got them to continue a run.
+    taken = [name for name in OPTIONAL_FILES if name in user_files and name in files]
+    require_free_names(folder, [name for name in taken if files[name] != (folder / name).read_bytes()], OPTIONAL_FILES)
     files = {name: content for name, content in files.items() if name not in user_files}
     # The scenario marks the folder as a run's, and a checkpoint needs the rounds before it.
     for name in sorted(files, key=lambda name: (name != SCENARIO_FILE, name.count("/"), name)):
         path = _locate(folder, checkpoints, name)
         path.parent.mkdir(parents=True, exist_ok=True)
         atomic_write(path, files[name])
+    keep_passwords(folder, scenario)
     for name, path in _list_files(folder, checkpoints).items():
         if name not in received and name not in files and name not in user_files and name != ERROR_LOG:
             path.unlink()

@@ -5,17 +5,18 @@ The checksums in the summary list what the run wrote. Any other file under one o
 
 from __future__ import annotations
 
+import json
 import os
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.run_files import CHECKPOINT_FOLDER, CHECKSUMMED_FILES, SCENARIO_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, CHECKSUMMED_FILES, OPTIONAL_FILES, SCENARIO_FILE, USER_FILES_NOTE
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, list_run_files
-from fedsim.run_folder.state import read_ending, read_run_id
-from fedsim.system.files import is_temporary_name, reporting_disk_errors
+from fedsim.run_folder.state import read_ending, read_json, read_run_id
+from fedsim.system.files import atomic_write, is_temporary_name, reporting_disk_errors
 
 _IN_CHECKPOINT = re.compile(rf"{CHECKPOINT_FOLDER}/round-\d{{8}}/")
 _SCENARIO_HEADERS = (b"# scenario_hash: ", b"# a Flower app run by fedsim")
@@ -36,13 +37,23 @@ def find_user_files(folder: Path) -> list[str]:
     except ScenarioError:
         return []
     if not isinstance(recorded, Mapping):
-        return []
+        noted = read_json(folder / USER_FILES_NOTE).get("files")
+        return [name for name in list_run_files(folder) if name in noted] if isinstance(noted, list) else []
     return [name for name in list_run_files(folder) if name not in recorded and not _is_byproduct(name)]
 
 
-def require_free_names(folder: Path, user_files: Iterable[str]) -> None:
-    """Raise ScenarioError if a session would replace a user's file, or would take it for a result."""
-    if taken := [name for name in user_files if name in CHECKSUMMED_FILES or _IN_CHECKPOINT.match(name)]:
+def note_user_files(folder: Path, user_files: Sequence[str]) -> None:
+    """Let `find_user_files` work even if the session that begins is killed before it writes a summary."""
+    if user_files:
+        atomic_write(folder / USER_FILES_NOTE, json.dumps({"files": user_files}).encode())
+    else:
+        (folder / USER_FILES_NOTE).unlink(missing_ok=True)
+
+
+def require_free_names(folder: Path, user_files: Iterable[str], optional: Collection[str] = ()) -> None:
+    """Raise ScenarioError if a session would replace a user's file. It writes these of the `OPTIONAL_FILES`."""
+    needed = {*CHECKSUMMED_FILES} - {*OPTIONAL_FILES} | {*optional}
+    if taken := [name for name in user_files if name in needed or _IN_CHECKPOINT.match(name)]:
         names = ", ".join(taken)
         raise ScenarioError(f"{folder}: the run did not write {names}, but needs that name; move or rename your file")
 

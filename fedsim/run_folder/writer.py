@@ -19,6 +19,7 @@ from fedsim.core.run_files import (
     ERROR_LOG,
     EVENT_LOG,
     LOCK_FILE,
+    MEMORY_FOLDER,
     PARAMS_FILE,
     RAY_LOG,
     ROUNDS_FILE,
@@ -32,10 +33,11 @@ from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.backup import RunResultsBackup
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.copies import forget_passwords
 from fedsim.run_folder.formats.event_log import locate_file, reveal_log
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import write_summary
-from fedsim.run_folder.user_files import find_user_files, remove_run_files
+from fedsim.run_folder.user_files import find_user_files, note_user_files, remove_run_files
 from fedsim.system.files import atomic_write, remove_temporary_files, reporting_disk_errors
 from fedsim.system.owned_files import write_outputs
 from fedsim.system.process_resources import lock_file
@@ -63,6 +65,7 @@ class RunFolder:
 
     def clear(self) -> None:
         """Remove the files that a run writes, except the lock. The user's other files stay."""
+        forget_passwords(self.path)
         kept = [*self.user_files, *self._find_others_logs()]
         write_outputs(self.path, dict.fromkeys((ERROR_LOG, RAY_LOG)))
         for name in RUN_OUTPUT_NAMES:
@@ -81,6 +84,10 @@ class RunFolder:
         events = self.get_path(EVENT_LOG)
         if events.is_file() and events.stat().st_size and locate_file(self.path, EVENT_LOG) != events:
             names.append(EVENT_LOG)
+        memory = self.get_path(MEMORY_FOLDER)
+        for path in (memory, *memory.rglob("*")):
+            if path.is_file() and path.suffix != ".rows":
+                names.append(path.relative_to(self.path).as_posix())
         return names
 
     def release(self, *, has_open_sinks: bool = False) -> None:
@@ -124,8 +131,9 @@ class RunFolder:
     def set_results_aside(self) -> RunResultsBackup | None:
         """Back up the results of an earlier session, if there are any. Call this before any other write."""
         backup = RunResultsBackup.back_up(self.path, self.user_files)
+        note_user_files(self.path, self.user_files)
         # It is written again only if the run ends normally.
-        self.get_path(CLIENT_MODELS_FILE).unlink(missing_ok=True)
+        remove_run_files(self.path, CLIENT_MODELS_FILE, self.user_files)
         return backup
 
     def write_scenario(self, text: str) -> None:
@@ -134,13 +142,15 @@ class RunFolder:
 
     def open_rounds(self, columns: Sequence[str], catalog: MetricCatalog | None = None) -> RoundsCsvWriter:
         """Open the tables of the rounds, to append to them."""
-        return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns, catalog)
+        return RoundsCsvWriter(self.get_path(ROUNDS_FILE), columns, catalog, self.user_files)
 
     def write_summary(self, summary: Summary, *, checksums: bool = True) -> Summary:
         """Mark the run as ended, and return the summary as written, with the `checksums` of all other files."""
         if checksums:
             summary = {**summary, CHECKSUMS_KEY: compute_file_checksums(self.path, self.user_files)}
-        return write_summary(self.get_path(SUMMARY_FILE), summary)
+        summary = write_summary(self.get_path(SUMMARY_FILE), summary)
+        note_user_files(self.path, ())
+        return summary
 
     def remove_summary(self) -> None:
         """Mark the run as unfinished, without a backup."""

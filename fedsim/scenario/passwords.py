@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,11 +13,15 @@ from fedsim.core.addresses import hide_address_password, is_address, is_masked, 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.run_files import REPLAY_FILE
+from fedsim.metrics.config import discover_sink_configs
+from fedsim.scenario.scenario import STUDY_SECTIONS
 from fedsim.scenario.serialization import map_addresses
 from fedsim.scenario.tree_walking import map_children
 from fedsim.scenario.yaml_tree import ListNode, MappingNode, Node, ScalarNode
 
 MAX_FILE_BYTES = 2**20
+_OWN_SECTIONS = STUDY_SECTIONS | {"name", "engine", "checkpoint"}
+"""The sections whose addresses a run gives to no code of the user's."""
 
 
 def exchange_passwords(tree: MappingNode) -> MappingNode:
@@ -63,15 +67,43 @@ def list_masked_addresses(settings: Any) -> list[str]:
     return [address for address in _collect_addresses(settings) if is_masked(address)]
 
 
+def list_missing_plugin_addresses(settings: Mapping[str, Any]) -> list[str]:
+    """Return the addresses of a stored scenario that a user's code would get without their passwords."""
+    sections = {key: value for key, value in _drop_databases_and_trackers(settings).items() if key not in _OWN_SECTIONS}
+    return [
+        address for address in dict.fromkeys(list_masked_addresses(sections)) if is_masked(restore_password(address))
+    ]
+
+
+def list_addresses_to_keep(settings: Mapping[str, Any]) -> list[str]:
+    """Return the addresses with passwords, except those of databases and trackers, whose libraries find their own."""
+    addresses = _collect_addresses(_drop_databases_and_trackers(settings))
+    return [address for address in addresses if hide_address_password(address) != address]
+
+
+def _drop_databases_and_trackers(settings: Mapping[str, Any]) -> dict[str, Any]:
+    sinks = (settings.get("metrics") or {}).get("sinks") or ()
+    custom = [sink for sink in sinks if _collect_addresses(sink) and sink.get("kind") not in discover_sink_configs()]
+    return {**settings, "metrics": custom}
+
+
+def find_addresses_in_files(files: Iterable[Path]) -> dict[str, str]:
+    """Return each masked address with its password from the first scenario file, or base file, that has it."""
+    found: dict[str, str] = {}
+    seen: set[Path] = set()
+    for file in files:
+        for address in _read_addresses(file, seen):
+            if (hidden := hide_address_password(address)) != address:
+                found.setdefault(hidden, address)
+    return found
+
+
 def read_passwords(masked: Iterable[str], files: Iterable[Path]) -> None:
     """Remember the passwords of these addresses from the first scenario file, or base file, that has them."""
     wanted = {address for address in masked if restore_password(address, reads_environment=False) == address}
-    seen: set[Path] = set()
-    for file in files if wanted else ():
-        for address in _read_addresses(file, seen):
-            if (hidden := hide_address_password(address)) in wanted and hidden != address:
-                wanted.remove(hidden)
-                remember_password(address)
+    for hidden, address in find_addresses_in_files(files if wanted else ()).items():
+        if hidden in wanted:
+            remember_password(address)
 
 
 def _read_addresses(file: Path, seen: set[Path]) -> Iterator[str]:

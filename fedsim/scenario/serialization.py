@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from copy import copy
 from dataclasses import fields, is_dataclass
 from typing import Any
@@ -95,9 +95,11 @@ def dump(scenario: Scenario) -> str:
     return yaml.dump(mapping, Dumper=_ScenarioYamlDumper, sort_keys=False, allow_unicode=True, width=110)
 
 
-def hide_scenario_passwords(scenario: Scenario) -> Scenario:
-    """Return a scenario as a run's files hold it, with `***` for the password or token of each address."""
-    hidden: Scenario = map_addresses(scenario, hide_address_password)
+def hide_scenario_passwords(scenario: Scenario, but: Collection[str] = ()) -> Scenario:
+    """Return a scenario as a run's files hold it, with `***` for the password or token of all addresses `but` some."""
+    hidden: Scenario = map_addresses(
+        scenario, lambda address: address if address in but else hide_address_password(address)
+    )
     return hidden
 
 

@@ -46,7 +46,7 @@ def _is_caption(content: bytes) -> bool:
 
 _BY_NAME: dict[str, Test] = {
     "comparison.json": _has(r'"baseline": ', r'"seeds": \[', r'"strategies": \['),
-    "card.json": _has(r'^ *"card": [^\n]*\n *"title": '),
+    "card.json": _has(r'^ "card": ', r'^ "title": '),
     "participation.json": _has(r'"clients": \d+,', r'"clients_never_seen": '),
     "sweep.csv": _has(r"\bstatus,exit_code,.*,params_sha256,folder,error|\A\n\Z"),
     "phase.csv": _has(r",strategy,bias2,variance,error,"),
@@ -70,7 +70,7 @@ _BY_SUFFIX: dict[str, Test] = {
     ".svg": _is_svg,
     ".html": _has(r'<link rel="icon" href="data:,">', r'<div id="tooltip" role="status" hidden></div>'),
     ".tex": _has(r"^% Needs \\usepackage\{booktabs\} in the preamble\.$|\\results\\endgroup"),
-    ".md": _has(r"^\|( ---:? \|)+\n(\| .* \|\n)+\n.*\bseeds?\b"),
+    ".md": _has(r"^\|( ---:? \|)+$", r"\|\n\n.*\bseeds?\b|: mean ± .* over \d+ seeds?\b"),
 }
 
 

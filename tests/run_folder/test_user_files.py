@@ -12,6 +12,7 @@ import pytest
 import fedsim
 from fedsim.cli import COMMANDS, main
 from fedsim.core import FedsimError, ScenarioError
+from fedsim.core.run_files import OPTIONAL_FILES
 from fedsim.engine.run.model_files import _create_export_folder
 from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.run_folder.discovery import is_run_folder
@@ -22,6 +23,14 @@ from fedsim.system.owned_files import RECORD_FILE, list_outputs, write_outputs
 from tests.compat.write_files import deploy_rule
 
 MINE = b"my own\n"
+TRACEBACK = "Traceback (most recent call last):\nKeyError: 'my own'\n"
+FAILING_RULE = """
+from fedsim.strategies.fedavg import FedAvg
+
+class Mine(FedAvg):
+    def step(self, *_):
+        raise KeyError("a fault")
+"""
 SCENARIO = """
 name: toy
 rounds: 2
@@ -339,10 +348,54 @@ def test_an_exported_model_stands_beside_the_users_files(caplog):
 
 
 @pytest.mark.parametrize("words", ["resume run --rounds 4", "run s.yaml --out run --overwrite"])
-def test_a_run_refuses_to_take_a_name_that_the_user_has_taken(words, project, capsys):
+def test_a_rerun_keeps_a_redirected_log_and_the_names_that_it_does_not_need(words, project):
     fedsim.run("s.yaml", out="run")
-    files = put("run/clients.npy")
+    files = put(*(f"run/{name}" for name in (*OPTIONAL_FILES, "memory/notes.txt") if not Path("run", name).exists()))
+    assert Path("run/clients.npy") in files
+    log = Path("run/error.log")
+    log.write_text(TRACEBACK)
+    for _ in range(2):
+        assert call(f"{words} -q") == 0
+    assert are_whole(files)
+    assert log.read_text() == TRACEBACK
+
+
+def test_a_plugins_traceback_goes_beside_a_users_log_and_is_removed_later(project, capsys):
+    fedsim.run("s.yaml", out="run")
+    files = put("run/error.log")
+    Path("mine.py").write_text(FAILING_RULE)
+    assert call("run s.yaml --set strategy=./mine.py:Mine --out run --overwrite -q") != 0
+    assert "run/error.fedsim.log" in capsys.readouterr().err
+    assert "KeyError" in Path("run/error.fedsim.log").read_text()
+    assert call("run s.yaml --out run --overwrite -q") == 0
+    assert [*Path("run").glob("*.log")] == files
+    assert are_whole(files)
+
+
+def test_a_users_files_outlast_a_rerun_that_is_killed(project, monkeypatch):
+    fedsim.run("s.yaml", out="run")
+    files = put("run/clients.npy", "run/code/notes.py")
+    with monkeypatch.context() as patch:
+        patch.setattr("fedsim.run_folder.writer.RunFolder.write_summary", lambda _, summary: summary)
+        fedsim.run("s.yaml", out="run", overwrite=True)
+    assert not Path("run/summary.json").exists()
+    fedsim.run("s.yaml", out="run", overwrite=True)
+    assert are_whole(files)
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("checkpoints/round-00000002/mine.txt", "resume run --rounds 4"),
+        ("clients.npy", "run s.yaml --set personal=ditto --out run --overwrite"),
+        ("branch.npz", "branch stored --set rounds=3 --out run --overwrite"),
+    ],
+)
+def test_a_run_refuses_to_take_a_name_that_the_user_has_taken(name, words, project, capsys):
+    for folder in ("run", "stored"):
+        fedsim.run("s.yaml", out=folder)
+    files = put(f"run/{name}")
     assert call(words) == 2
-    assert "clients.npy" in capsys.readouterr().err
+    assert name in capsys.readouterr().err
     assert are_whole(files)
     assert fedsim.open_run("run").status == "completed"

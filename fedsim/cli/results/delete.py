@@ -28,6 +28,7 @@ def delete(
 
     from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
+    from fedsim.run_folder.kept_passwords import forget_addresses
     from fedsim.run_folder.writer import RunFolder
     from fedsim.store.deletion import plan_deletion
     from fedsim.store.tags import delete_run_rows
@@ -54,6 +55,8 @@ def delete(
                 stack.callback(locked[-1].release)
             if ids:
                 delete_run_rows(database, ids)
+            for run in ids:
+                forget_addresses(run)
             if folders:
                 for folder in locked:
                     folder.clear()

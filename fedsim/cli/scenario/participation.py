@@ -185,16 +185,14 @@ def _write_files(
     import json
 
     from fedsim.analysis.render.figures import render_panels_png
-    from fedsim.system.owned_files import write_outputs
+    from fedsim.system.owned_files import place_outputs
 
     pictures = {"participation.png": render_panels_png(title, [*charts.values()], columns)}
     pictures |= {f"{name}.png": render_panels_png("", [chart], width=7.2) for name, chart in charts.items()}
     folder.mkdir(parents=True, exist_ok=True)
-    written = write_outputs(folder, {**pictures, "participation.json": json.dumps(numbers, indent=2)})
-    line = f"\npictures in {folder}: {', '.join(name for name in written if name in pictures) or 'none'}"
-    if "participation.json" in written:
-        line += "; numbers in participation.json"
-    typer.echo(line)
+    written = place_outputs(folder, {**pictures, "participation.json": json.dumps(numbers, indent=2)})
+    *drawn, counted = written.values()
+    typer.echo(f"\npictures in {folder}: {', '.join(drawn)}; numbers in {counted}")
 
 
 def _describe_participation_process(config: Any) -> str:

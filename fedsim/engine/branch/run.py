@@ -16,6 +16,7 @@ import numpy as np
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.core.run_files import ROUND_TABLES
 from fedsim.engine.branch.changes import Change, describe_history, explain_idle_change, list_changes
 from fedsim.engine.branch.parent import Parent
 from fedsim.engine.branch.point import join_cohorts, join_rates
@@ -26,7 +27,7 @@ from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.engine.round.early_stopping import maximizes_stop_metric
 from fedsim.engine.round.feature import RunState
-from fedsim.engine.run.folder import check_out_folder, create_run_folder
+from fedsim.engine.run.folder import check_out_folder, create_run_folder, list_optional_files
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
@@ -91,7 +92,9 @@ def execute_branch(
             text = f"the branch would train no round, because {reason}"
             raise ScenarioError(f"stop: {text}; change that condition, or remove it with `--set stop=null`")
         default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-        folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs)
+        inherited = [name for name in ROUND_TABLES if (parent.folder / name).is_file()]
+        optional = [*list_optional_files(experiment), *inherited]
+        folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs, optional=optional)
         with holding_run_folder(folder, None):
             run = new_run_id()
             copy_metadata(parent.folder, folder.path, run)

@@ -2,25 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from fedsim.core import ScenarioError
+from fedsim.core import PeerRule, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
+from fedsim.core.run_files import BRANCH_FILE, CLIENT_MODELS_FILE, COHORTS_FILE, EXAMPLES_FILE, SCALARS
+from fedsim.data.partitioned import Partitioned
+from fedsim.participation.selector import Selector
 from fedsim.run_folder.state import has_scenario, require_scenario, was_cut_off_at_start
 from fedsim.run_folder.user_files import find_user_files, require_free_names, was_begun_by_fedsim
 from fedsim.run_folder.writer import RunFolder, is_run_output
 from fedsim.system.files import check_path_is_valid, reporting_disk_errors
 
+if TYPE_CHECKING:
+    from fedsim.engine.experiment import Experiment
+
+
+def list_optional_files(experiment: Experiment) -> list[str]:
+    """Return those of `OPTIONAL_FILES` that a run is known to write."""
+    scenario = experiment.scenario
+    is_written = {
+        CLIENT_MODELS_FILE: isinstance(scenario.strategy, PeerRule) or experiment.trainer.personal_tensor_names,
+        COHORTS_FILE: isinstance(scenario.participation.select, Selector),
+        SCALARS: scenario.client.work.sends_scalars,
+        EXAMPLES_FILE: isinstance(experiment.data, Partitioned) and experiment.data.fingerprints is not None,
+        BRANCH_FILE: experiment.branch is not None,
+    }
+    return [name for name, writes in is_written.items() if writes]
+
 
 def create_run_folder(
-    out: str | Path | None, default: str, *, overwrite: bool = False, inputs: Sequence[HashedInputFile] = ()
+    out: str | Path | None,
+    default: str,
+    *,
+    overwrite: bool = False,
+    inputs: Sequence[HashedInputFile] = (),
+    optional: Collection[str] = (),
 ) -> RunFolder:
     """Create and lock the folder for the results of a new run.
 
     `out` is the folder that the user chose. It must be empty, unless it holds a run and `overwrite` is set. Without
     `out`, the folder is created in `runs/` with the name `default`, and with a suffix -2, -3, ... if that name is
-    taken. The new run's `inputs` are never removed.
+    taken. The new run's `inputs` are never removed. `optional` is the result of `list_optional_files`.
     """
     if out is None:
         with reporting_disk_errors(Path("runs")):
@@ -35,6 +60,7 @@ def create_run_folder(
                 else:
                     return RunFolder(path)
     path = check_out_folder(out, overwrite=overwrite, inputs=inputs)
+    require_free_names(path, find_user_files(path), optional)
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     folder = RunFolder(path)

@@ -31,7 +31,7 @@ from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.preprocessing import write_preprocessing
 from fedsim.run_folder.formats.rounds import read_round_events
-from fedsim.run_folder.metadata import write_run_metadata
+from fedsim.run_folder.metadata import hide_new_passwords, write_run_metadata
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import copy_plugin_sources
 from fedsim.run_folder.state import has_undelivered_events
@@ -56,6 +56,7 @@ class RunOutputs:
         catalog: MetricCatalog,
         mkl_branches: MklBranches,
     ) -> None:
+        self._given = scenario
         self._scenario = hide_scenario_passwords(scenario)
         self._folder = folder
         self._run = run
@@ -78,9 +79,9 @@ class RunOutputs:
         folder = self._folder
         self.backup = folder.set_results_aside()
         text = dump(self._scenario)
-        header = format_scenario_header(experiment, self._hash)
+        stored = format_scenario_header(experiment, self._hash) + dump(hide_new_passwords(self._given, folder.path))
         if inherited is None:
-            folder.write_scenario(header + text)
+            folder.write_scenario(stored)
         self.write_metadata(experiment)
         copy_plugin_sources(folder, self._scenario)
         if self.backup is None:
@@ -98,7 +99,7 @@ class RunOutputs:
             self.recorder.inherit(inherited, skipped=ConsoleSink)
             # The scenario lets a run resume, which a branch must not do without its parent's results.
             self.recorder.flush()
-            folder.write_scenario(header + text)
+            folder.write_scenario(stored)
 
     def write_metadata(self, experiment: Experiment) -> None:
         """Record what a resume must know, such as the kernel."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -26,7 +27,7 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
-from fedsim.engine.run.folder import create_run_folder, reopen_run_folder
+from fedsim.engine.run.folder import create_run_folder, list_optional_files, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
@@ -48,8 +49,13 @@ from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_e
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import save_plugin_traceback
-from fedsim.run_folder.previous_run import PreviousRun, read_previous_run, reject_changed_overrides_on_resume
-from fedsim.run_folder.reader import read_settings
+from fedsim.run_folder.previous_run import (
+    PreviousRun,
+    explain_missing_passwords,
+    read_previous_run,
+    reject_changed_overrides_on_resume,
+)
+from fedsim.run_folder.reader import read_scenario_text, read_settings
 from fedsim.run_folder.state import FINISHED_STATUSES, UNFINISHED, has_lock_file, read_ending, read_run_id
 from fedsim.run_folder.user_files import require_free_names
 from fedsim.run_folder.writer import RunFolder
@@ -465,7 +471,9 @@ def open_new_run(
             options["mkl_branches"] = stored_branches
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
-    folder = create_run_folder(out, default, overwrite=overwrite, inputs=experiment.inputs)
+    folder = create_run_folder(
+        out, default, overwrite=overwrite, inputs=experiment.inputs, optional=list_optional_files(experiment)
+    )
     with holding_run_folder(folder, options.get("destination")):
         yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
 
@@ -551,12 +559,14 @@ def open_existing_run(
     with holding_run_folder(reopen_run_folder(path), options.get("destination")) as folder:
         remove_temporary_files(folder.path)  # With the lock held, no other process is writing them.
         mkl_branches = adopt_stored_branch(folder.path)
+        if problem := explain_missing_passwords(folder.path, repeated_overrides):
+            yield _open_if_ended(folder.path, rounds, problem)
+            return
         previous = read_previous_run(folder.path)
         reject_changed_overrides_on_resume(folder.path, previous.scenario, repeated_overrides)
         scenario = previous.scenario if rounds is None else previous.extend_scenario_to_rounds(rounds)
         summary = read_summary(folder.path)
-        finished = summary.get("status") in FINISHED_STATUSES and summary.get("rounds", 0) >= scenario.rounds
-        if finished or summary.get("status") in ("stopped", "diverged"):
+        if _has_ended(summary, scenario.rounds):
             store = locate_database_from_summary(folder.path, summary) or resolve_run_database_address(
                 folder.path, scenario.metrics.store
             )
@@ -566,7 +576,6 @@ def open_existing_run(
             remove_results_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(previous.run_id, folder.path.absolute(), restore_password(store), summary)
             return
-        require_free_names(folder.path, folder.user_files)
         require_cuda_if_requested(scenario.engine)
         require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
         with loading_saved_scenario(first_format=previous.first_format):
@@ -574,6 +583,7 @@ def open_existing_run(
             experiment = build_experiment(
                 scenario, None if previous.began_in_old_format else data, previous.inputs, branch=previous.branch
             )
+        require_free_names(folder.path, folder.user_files, list_optional_files(experiment))
         frozen_warnings = check_frozen_weights(
             folder.path, previous.frozen_weights, experiment, "start a new run with `fedsim run`"
         )
@@ -644,6 +654,21 @@ def open_existing_run(
 
                 separate_copy(folder.path, original, scenario, session.run_id)
         yield session
+
+
+def _has_ended(summary: Summary, rounds: int) -> bool:
+    finished = summary.get("status") in FINISHED_STATUSES and summary.get("rounds", 0) >= rounds
+    return finished or summary.get("status") in ("stopped", "diverged")
+
+
+def _open_if_ended(folder: Path, rounds: int | None, problem: str) -> Run:
+    """Return a run without loading its plugins. Raise ScenarioError with the `problem` if it would have to train."""
+    written = re.search(r"^rounds: *(\d+)", read_scenario_text(folder)[0], re.MULTILINE)
+    if written is None or not _has_ended(read_ending(folder), max(rounds or 0, int(written[1]))):
+        raise ScenarioError(problem)
+    run = open_run(folder)
+    catch_up(folder, run.store)
+    return run
 
 
 def _rebuild_run_events(

@@ -258,7 +258,7 @@ class RunSession:
             self._record_pytorch_kernel()
             return self._open_backend(stack)
         # Under `device: auto`, a cluster's hosts may have GPUs although this machine has none.
-        if grid.device != "cpu" and self.experiment.native_library and self.experiment.first_format is None:
+        if grid.device != "cpu" and self.experiment.native_library and self.is_new:
             self._record_pytorch_kernel()
         if (problem := self.experiment.trainer.library_problem) and grid.device == "cpu":
             notice(f"this run trains with PyTorch, which is slower, because {problem}", kind="kernel")

@@ -10,7 +10,7 @@ import csv
 import io
 import math
 import os
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Container, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -58,7 +58,13 @@ class RoundsCsvWriter:
     `last_written_round` has reached the checkpoint's round.
     """
 
-    def __init__(self, path: str | Path, columns: Sequence[str], catalog: MetricCatalog | None = None) -> None:
+    def __init__(
+        self,
+        path: str | Path,
+        columns: Sequence[str],
+        catalog: MetricCatalog | None = None,
+        user_files: Container[str] = (),
+    ) -> None:
         assert tuple(columns[:1]) == ("round",), "the first column is the round"
         self._path = Path(path)
         self.catalog = catalog or MetricCatalog()
@@ -70,8 +76,8 @@ class RoundsCsvWriter:
         self._size = 0
         self.last_written_round = 0
         """The last round whose row is in the file."""
-        self.client_values = ClientValuesWriter(self._path.with_name(CLIENT_VALUES))
-        self.scalars = ClientScalarsCsvWriter(self._path.with_name(SCALARS))
+        self.client_values = ClientValuesWriter(self._path.with_name(CLIENT_VALUES), CLIENT_VALUES in user_files)
+        self.scalars = ClientScalarsCsvWriter(self._path.with_name(SCALARS), SCALARS in user_files)
         """The writer of scalars.csv, which is truncated and synced together with this file."""
         self.remove_rounds_after(None)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import SCALARS
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
@@ -26,11 +27,17 @@ class RoundLog:
 
     header: str
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_users: bool = False) -> None:
         self._path = path
+        self._is_users = is_users
 
     def append(self, lines: str) -> None:
         """Append lines. The file is created with the first one."""
+        # Only a rule's first values show that the run needs this name.
+        if lines and self._is_users:
+            raise ScenarioError(
+                f"{self._path}: the run did not write it, but needs that name; move or rename your file"
+            )
         if lines:
             with reporting_disk_errors(self._path), self._path.open("a", encoding="utf-8") as file:
                 # In append mode, `tell` returns the file's length.
@@ -38,7 +45,7 @@ class RoundLog:
 
     def remove_rounds_after(self, round: int) -> None:
         """Remove the lines of all rounds after `round`."""
-        if self._path.exists():
+        if self._path.exists() and not self._is_users:
             with reporting_disk_errors(self._path):
                 lines = [line for line in _read_complete_lines(self._path) if int(line.partition(",")[0]) <= round]
             atomic_write(self._path, (self.header + "".join(lines)).encode())

@@ -47,6 +47,7 @@ from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run
 from fedsim.run_folder.state import read_run_id, require_scenario
+from fedsim.run_folder.user_files import find_user_files
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import CheckpointConfig, Scenario
 from fedsim.scenario.numerical_fixes import list_corrected_counts
@@ -293,7 +294,11 @@ def _compare_original_and_repeat(
         differences += _diff_checkpoints(last.checkpoint, repeated, corrected, has_old_format=has_old_format)
     if last.params_sha256 is not None:
         differences += diff_params(folder, out)
-    if last.params_sha256 is not None and has_client_models(folder):
+    if (
+        last.params_sha256 is not None
+        and has_client_models(folder)
+        and CLIENT_MODELS_FILE not in find_user_files(folder)
+    ):
         compared.append("the clients' models")
         if not have_same_client_models(folder, out):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
