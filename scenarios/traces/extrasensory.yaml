@@ -33,6 +33,7 @@ participation:
   round_s: 1800
 server: {average_rounds: 48}  # The result is an average over one day of models.
 evaluate: {every: 24}
-compare: [fedavg, fedstale_recent]
+strategy: {name: fedavg, weights: uniform}
+compare: [{name: fedavg, weights: uniform}, fedstale_recent]
 seeds: 5
 engine: {nodes: 1}
