@@ -158,7 +158,7 @@ def compare(
     baseline: str | None = None,
     target: str | None = None,
     last: int = 1,
-    tune: Mapping[str, Any] | Literal[False] | None = None,
+    tune: Mapping[str, Any] | Literal["auto", False] | None = None,
     tune_seeds: int | None = None,
     tune_metric: str | None = None,
     out: str | os.PathLike[str] | None = None,
@@ -192,7 +192,7 @@ def compare(
     baseline: str | None = None,
     target: str | None = None,
     last: int = 1,
-    tune: Mapping[str, Any] | Literal[False] | None = None,
+    tune: Mapping[str, Any] | Literal["auto", False] | None = None,
     tune_seeds: int | None = None,
     tune_metric: str | None = None,
     out: str | os.PathLike[str] | None = None,
@@ -219,7 +219,8 @@ def compare(
     metric : the main metric. The default is the task's test score, or the score of personal or clustered models.
     last : final values are averaged over this many evaluations.
     tune : how to choose each strategy's settings on a validation split of the training data: a section `tune`, such
-        as {"budget": 24}, or only its grid, such as {"client.lr": [0.01, 0.1]}. False turns the scenario's off.
+        as "auto" or {"budget": 24}, or only its grid, such as {"client.lr": [0.01, 0.1]}. False turns the scenario's
+        off.
     tune_seeds : the number of seeds per trial. The default is `tune.seeds`, or 2 without that section.
     tune_metric : the metric to tune for. The default is the main metric.
     out : the folder for all results. The default is `runs/compare-NAME-HASH`.
@@ -289,7 +290,7 @@ def explain(
     full: bool = False,
     metric: str | None = None,
     last: int = 1,
-    tune: Mapping[str, Any] | Literal[False] | None = None,
+    tune: Mapping[str, Any] | Literal["auto", False] | None = None,
     out: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
@@ -351,11 +352,13 @@ def explain(
 
 
 def _split_tuning(
-    tune: Mapping[str, Any] | Literal[False] | None,
+    tune: Mapping[str, Any] | Literal["auto", False] | None,
 ) -> tuple[list[tuple[str, Any]], Mapping[str, Any] | None]:
     """Return the argument `tune` either as an override of that section, or as a grid."""
     from fedsim.scenario.tuning import Tuning
 
+    if tune == "auto":
+        return [("tune", "auto")], None
     if tune is False or (isinstance(tune, Mapping) and tune.keys() & {field.name for field in fields(Tuning)}):
         return [("tune", tune or None)], None
     return [], tune

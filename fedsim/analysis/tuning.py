@@ -39,6 +39,16 @@ BRACKETED = "bracketed"
 BUDGET_SPENT = "budget spent"
 ALL_DIVERGED = "all diverged"
 NOT_LEARNED = "did not learn"
+CLOSED = "closed"
+AT_CAP = "cap"
+NOISY = "noise"
+PLATEAU = "plateau"
+MOMENTUM = "strategy.server_optimizer.momentum"
+_OPEN_ENDINGS = {
+    AT_CAP: "the cap on its runs ended its tuning; a larger `tune.budget` continues it",
+    NOISY: "its trials are too noisy for a smaller tuning margin; raise `tune.seeds` or `validation`, not the budget",
+    PLATEAU: "its tuning margin is unknown, because the trials near its choice score alike or did not finish",
+}
 _RATE_NAMES = {"client.lr": "client rate", "strategy.server_lr": "server rate"}
 
 
@@ -112,6 +122,8 @@ class GridSearchResults:
     edge_keys : by method, the open keys that have a side without any trial nearby.
     untried : by bracketed method, the values next to its choice that the search did not try.
     margins : by method, an allowance for what more tuning could still gain, in its metric's unit. None is unknown.
+    endings : by method, why a search under `until`, `auto` or `momentum` ended: its margin `closed`, it met its `cap`,
+        the `noise` keeps its margin open, or it is on a `plateau`.
     """
 
     metric: str
@@ -131,6 +143,7 @@ class GridSearchResults:
     edge_keys: Mapping[str, tuple[str, ...]] | None = None
     untried: Mapping[str, tuple[Mapping[str, float], ...]] = field(default_factory=dict)
     margins: Mapping[str, float | None] = field(default_factory=dict)
+    endings: Mapping[str, str] = field(default_factory=dict)
     _names: Mapping[str, str] | None = field(default=None, kw_only=True, compare=False)
     _catalogs: Mapping[str, MetricCatalog] | None = field(default=None, kw_only=True, compare=False, repr=False)
 
@@ -332,6 +345,7 @@ class GridSearchResults:
             "tried": cells,
             "kept": skipped,
             **({"metrics": dict(self.metrics)} if self.metrics else {}),
+            **({"endings": dict(self.endings)} if self.endings else {}),
             **({"untried": dict(self.untried)} if self.untried else {}),
             **({"caveats": self.caveats} if self.caveats else {}),
         }
@@ -354,7 +368,14 @@ def describe_outcome(tuning: GridSearchResults, label: str) -> str:
     """Return a method's margin in words, or else its verdict."""
     if (margin := get_margin(tuning, label)) is None:
         return describe_verdict(tuning, label)
-    return f"margin {choose_digits(margin.value, tuning._define(label)).format(margin.value)}"
+    text = f"margin {choose_digits(margin.value, tuning._define(label)).format(margin.value)}"
+    return f"{text}, ended by the cap" if _get_ending(tuning, label) == AT_CAP else text
+
+
+def _get_ending(tuning: GridSearchResults, label: str) -> str:
+    # A result that an earlier release pickled lacks this field.
+    ending: str = getattr(tuning, "endings", {}).get(label, "")
+    return ending
 
 
 def chart_tuning(name: str, tuning: GridSearchResults, label: str) -> TileMap:
@@ -392,8 +413,15 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
     if label in tuning.untried:
         verdict += ", with untried values"
     trials = tuple(_describe_trial(point, tuning._define(label)) for point in tuning.rank_trials(label))
-    caveats = (*tuning.caveats, *_describe_failures(tuning.failures))
-    return Preparation(knows, tuning.selection_metric_text, verdict, trials, caveats)
+    caveats = [*tuning.caveats, *_describe_failures(tuning.failures)]
+    if ending := _get_ending(tuning, label):
+        trials[0]["ending"] = ending
+        # Without this note, FedAvg with momentum would pass for FedAvg.
+        if tuning.choices[label].get(MOMENTUM):
+            caveats.append("tuning gave it server momentum")
+    if ending in _OPEN_ENDINGS:
+        caveats.append(_OPEN_ENDINGS[ending])
+    return Preparation(knows, tuning.selection_metric_text, verdict, trials, tuple(caveats))
 
 
 def _describe_failures(points: Sequence[TuningCandidateResult]) -> Iterator[str]:

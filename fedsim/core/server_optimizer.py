@@ -124,6 +124,7 @@ ServerOptimizer = Annotated[
         "kind",
         create_lazy_catalog("fedsim.optimizers.server", "kind"),
         "fedsim.optimizers.server.plugin:EXTENSION_POINT",
+        default_tag="momentum",
     ),
 ]
-"""The type of a key that accepts any server optimizer, selected by `kind`."""
+"""The type of a key that accepts any server optimizer, selected by `kind`. Without one, it is `momentum`."""

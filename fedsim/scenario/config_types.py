@@ -215,7 +215,7 @@ def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
             return ValuesAllowedForKey(item_type=parts[0], sequence_type=origin)
         return ValuesAllowedForKey(leaf_type=annotation)
     if isinstance(annotation, type) and is_dataclass(annotation):
-        return ValuesAllowedForKey(None, {"": annotation})
+        return ValuesAllowedForKey(None, {"": annotation}, name_expander=getattr(annotation, "_expand_shorthand", None))
     return ValuesAllowedForKey(leaf_type=annotation)
 
 

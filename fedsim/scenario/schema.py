@@ -223,9 +223,8 @@ def _build_scenario_key_schema(
             members.append(_build_plugin_schema(allowed.tag_key, allowed.extension_point, plugin_classes))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
         if allowed.name_expander is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
-            choices.append(
-                {"title": SHORTHAND_SCHEMA_TITLE, "type": "string", "examples": list(allowed.config_classes)}
-            )
+            names = [name for name in allowed.config_classes if name]
+            choices.append({"title": SHORTHAND_SCHEMA_TITLE, "type": "string", "examples": names})
         if allowed.default_tag is not None:
             choices.append(_build_schema_for_omitted_kind(allowed, definitions, plugin_classes))
     if allowed.named_type is not None:

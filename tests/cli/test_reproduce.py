@@ -326,7 +326,7 @@ def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(na
     plan = plan_card(load_paper_reproduction_card(name))
     assert len(plan.seeds) == 10
     for part in plan.parts:
-        assert part.grid.num_trials == 24
+        assert part.grid.budget == 24
         assert len(part.grid.searches) == len(part.scenarios) == BENCHMARK_ROWS
         for label, search in part.grid.searches.items():
             assert search.keys[:2] == ["client.lr"] + ["strategy.server_lr"] * (not label.startswith("Gossip"))
@@ -350,7 +350,7 @@ def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
         assert getattr(fleet, key) == getattr(benchmark, key)
     plan = plan_card(fleet)
     (part,) = plan.parts
-    assert ([*plan.seeds], part.grid.search.name, part.grid.num_trials) == ([*range(21, 31)], "climb", 36)
+    assert ([*plan.seeds], part.grid.search.name, part.grid.budget) == ([*range(21, 31)], "climb", 36)
     assert all(search.keys[0] == "client.lr" for search in part.grid.searches.values())
     assert [*part.grid.searches] == [*part.scenarios]
     assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None, 100, 100]

@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
-from math import isfinite, isnan, nan, sqrt
+from math import inf, isclose, isfinite, isnan, nan, sqrt
 from statistics import fmean
 from typing import Generic, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 P = TypeVar("P", bound=Hashable)
 DRAWS = 400
@@ -49,7 +50,11 @@ def fit_scores(scores: Mapping[P, Sequence[float]]) -> Fit[P]:
 
 
 def estimate_margin(
-    scores: Mapping[P, Sequence[float]], choice: P, list_neighbors: Callable[[P], Iterable[P]]
+    scores: Mapping[P, Sequence[float]],
+    choice: P,
+    list_neighbors: Callable[[P], Iterable[P]],
+    perfect: float = inf,
+    max_step: float = inf,
 ) -> float | None:
     """Return the mean lead of the best point over the choice, in draws of every point's true score. None is unknown.
 
@@ -58,12 +63,50 @@ def estimate_margin(
 
     If the choice itself has untried neighbors, the search was cut off while it could still climb. Those neighbors, and
     their own, therefore get a large step. All others get a small one, or a nearby cliff would hide every lead.
+    `max_step` limits the small step.
+
+    A plateau, on which the choice and its neighbors score alike, says nothing about what lies beyond it, unless that
+    score is `perfect`.
     """
+    draws = _draw_scores(scores, choice, list_neighbors, perfect, max_step)
+    if draws is None:
+        return None
+    return float(np.mean(np.max([*draws.values()], axis=0) - draws[choice]))
+
+
+def split_margin(
+    scores: Mapping[P, Sequence[float]],
+    choice: P,
+    list_neighbors: Callable[[P], Iterable[P]],
+    perfect: float = inf,
+    max_step: float = inf,
+) -> dict[P, float] | None:
+    """Return each point's part of `estimate_margin`: its lead over the choice in the draws that it wins."""
+    draws = _draw_scores(scores, choice, list_neighbors, perfect, max_step)
+    if draws is None:
+        return None
+    leads = np.array([*draws.values()]) - draws[choice]
+    parts = np.bincount(leads.argmax(axis=0), leads.max(axis=0), minlength=len(draws)) / DRAWS
+    return dict(zip(draws, parts.tolist(), strict=True))
+
+
+def _draw_scores(
+    scores: Mapping[P, Sequence[float]],
+    choice: P,
+    list_neighbors: Callable[[P], Iterable[P]],
+    perfect: float,
+    max_step: float,
+) -> dict[P, npt.NDArray[np.float64]] | None:
     fit = fit_scores(scores)
     if choice not in fit.means:
         return None
     neighbors = {point: list(list_neighbors(point)) for point in fit.means}
     if not (steps := _list_steps(fit.means, choice, neighbors)):
+        return None
+    score = fit.means[choice]
+    # The fit rounds, so equal scores can have means that differ.
+    is_plateau = isclose(score, score + max(steps), rel_tol=1e-12)
+    if is_plateau and score < perfect:
         return None
     small, large = np.quantile(steps, STEP_QUANTILES)
     noise = large / sqrt(2) if isnan(fit.noise) else fit.noise
@@ -82,10 +125,10 @@ def estimate_margin(
         if point == choice:
             beside_choice = draw_untried(point, neighbors[point], large)
         else:
-            draw_untried(point, neighbors[point], small)
+            draw_untried(point, neighbors[point], min(small, max_step))
     for point in beside_choice:
         draw_untried(point, list_neighbors(point), large)
-    return float(np.mean(np.max([*draws.values()], axis=0) - draws[choice]))
+    return draws
 
 
 def _list_steps(means: Mapping[P, float], choice: P, neighbors: Mapping[P, Sequence[P]]) -> list[float]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from fedsim.analysis.results.facts import UNKNOWN, Settings, describe_margin
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import Method, Preparation, add_setting
-from fedsim.analysis.tuning import GridSearchResults
+from fedsim.analysis.tuning import AT_CAP, GridSearchResults
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import read_catalog
 
@@ -54,8 +54,10 @@ def build_choices_table(
 def _count_runs(one: Preparation) -> str:
     runs = sum(len(trial["runs"]) for trial in one.trials)
     lost = Counter(trial["score"] for trial in one.trials if trial["score"] in ("diverged", "failed"))
-    notes = ", ".join(f"{count} {kind}" for kind, count in lost.items())
-    return f"{runs} ({notes})" if notes else str(runs)
+    notes = [f"{count} {kind}" for kind, count in lost.items()]
+    if one.trials and one.trials[0].get("ending") == AT_CAP:
+        notes.insert(0, "the cap")
+    return f"{runs} ({', '.join(notes)})" if notes else str(runs)
 
 
 def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:

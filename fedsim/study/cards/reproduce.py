@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from importlib.resources import files
-from math import prod
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -30,7 +29,7 @@ from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.paper_claim import Claim
 from fedsim.scenario.raw_scenario import Overrides, read_scenario
-from fedsim.scenario.tuning import Tuning
+from fedsim.scenario.tuning import Tuning, estimate_runs
 from fedsim.scenario.validation import INVALID, ValidationContext, validate_yaml_node
 from fedsim.scenario.yaml_tree import (
     MappingNode,
@@ -384,7 +383,7 @@ def _plan_tuning(
     grids = dict(request.axes_by_label)
     for label in added:
         default = scale_server_rates(request.axes, scenario, label)
-        grids[label] = default if own is None else combine_grids(own.axes, default, section.budget, "--tune")
+        grids[label] = default if own is None else combine_grids(own.axes, default, request.budget, "--tune")
     request = replace(request, axes_by_label=grids)
     if own is not None:
         named = dict.fromkeys(added, tuple(map(qualify_key, own.axes)))
@@ -411,7 +410,7 @@ def _estimate_round_s(path: Path, changed: Scenario, quick: bool) -> float:
             length = (entry if isinstance(entry, Variant) else setting).scenario.rounds
             rounds += card.seeds * length
             if (tuning := _get_tuning(scenario)) is not None:
-                trials = tuning.budget or prod(map(len, tuning.grid.values())) * tuning.seeds
+                trials = estimate_runs(tuning)
                 rounds += trials * tuning.trials.get("rounds", length)
     return 2 * 3600 * (card.hours.quick if quick else card.hours.full) / rounds
 

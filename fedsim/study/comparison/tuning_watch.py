@@ -97,8 +97,9 @@ class TuningWatch:
         counts = Counter((run.setting, run.entry) for _, run in batch)
         for setting, watched in self._settings.items():
             grid = watched.progress.grid
-            whole = (grid.num_trials or 0) * grid.request.num_seeds
-            for method in ((setting, label) for label in grid.searches):
+            for label in grid.searches:
+                method = setting, label
+                whole = grid.count_trials(label) * grid.request.num_seeds
                 known = self._done[method] + counts[method]
                 self._budgets[method] = max(known, whole) if counts[method] else known
         ahead = [run for method, run in runs.items() for _ in range(self._budgets[method] - self._done[method])]

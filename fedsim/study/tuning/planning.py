@@ -13,6 +13,7 @@ from itertools import islice
 from math import prod
 from typing import Annotated, Any, get_args, get_origin
 
+from fedsim.analysis.tuning import MOMENTUM
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.behaviors import Behaviors
@@ -24,8 +25,10 @@ from fedsim.scenario.checks.idle_options import explain_idle_option
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
+from fedsim.scenario.tuning import count_allowed_runs
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
+from fedsim.study.tuning.momentum import drop_idle_momentum, explain_no_momentum, read_momentum
 from fedsim.study.tuning.optimized_metric import remove_early_stopping_target
 from fedsim.study.tuning.searches.search import Search, choose_search
 from fedsim.study.tuning.searches.space import Axis, Point, Scale, Scores, Space
@@ -52,7 +55,8 @@ class TuningCandidate:
     @cached_property
     def comparison_scenario(self) -> Scenario:
         """The method with these values, on all training data."""
-        return override(self.untuned_scenario, [*self.values.items(), ("validation", None)])
+        tuned = override(self.untuned_scenario, [*self.values.items(), ("validation", None)])
+        return drop_idle_momentum(tuned, self.untuned_scenario, self.values)
 
     @cached_property
     def inputs(self) -> tuple[HashedInputFile, ...]:
@@ -63,11 +67,22 @@ class TuningCandidate:
 class MethodSearch:
     """Translates between one method's scenarios and the points of its search."""
 
-    def __init__(self, label: str, scenario: Scenario, grid: CandidateValues, trial: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        label: str,
+        scenario: Scenario,
+        grid: CandidateValues,
+        trial: Mapping[str, Any],
+        *,
+        has_horizon: bool = False,
+    ) -> None:
         self.label = label
         self.grid = grid
         self.keys = list(grid)
-        self.space = Space([_build_axis(scenario, key, values) for key, values in grid.items()], self._is_valid)
+        axes = {key: _build_axis(scenario, key, values) for key, values in grid.items()}
+        if has_horizon and MOMENTUM in axes and axes[MOMENTUM].kind != "choice":
+            axes[MOMENTUM] = Axis(axes[MOMENTUM].starts, "momentum")
+        self.space = Space([*axes.values()], self._is_valid)
         self._scenario = scenario
         self._trial = trial
         self._candidates: dict[Point, TuningCandidate] = {}
@@ -85,6 +100,7 @@ class MethodSearch:
             values = self.name_values(point)
             # The values come last, so that a whole section under `trials` cannot replace them.
             tried = override(self._scenario, [*self._trial.items(), *values.items()])
+            tried = drop_idle_momentum(tried, self._scenario, values)
             split = getattr(self._scenario.data, get_split_seed_key(self._scenario.data), None)
             key = get_split_seed_key(tried.data)
             if split is not None and getattr(tried.data, key, split) is None:
@@ -171,10 +187,16 @@ class TuningGrid:
         """What proposes the points of every method."""
         return choose_search(self.request, self.request.stored_search)
 
+    def count_trials(self, label: str) -> int:
+        """Return the most trials of a method, each of which takes `request.num_seeds` runs."""
+        return _count_allowed_runs(self.request, self.searches[label].grid) // self.request.num_seeds
+
     @property
-    def num_trials(self) -> int | None:
-        """The budget in trials, each of which takes `request.num_seeds` runs."""
-        return None if self.request.budget is None else self.request.budget // self.request.num_seeds
+    def budget(self) -> int | None:
+        """The most runs that any method gets, or None for a fixed grid."""
+        if self.request.budget == "auto":
+            return max((_count_allowed_runs(self.request, one.grid) for one in self.searches.values()), default=0)
+        return self.request.budget
 
     @property
     def tuned_axes(self) -> CandidateValues:
@@ -194,8 +216,7 @@ class TuningGrid:
 
     def propose(self, label: str, scores: Scores, scale: Scale) -> list[Point]:
         """Return a method's next points."""
-        space = self.searches[label].space
-        return self.search.propose(space, scores, self.num_trials or len(space.grid), scale)
+        return self.search.propose(self.searches[label].space, scores, self.count_trials(label), scale)
 
     def plan_first_batch(self) -> list[tuple[Point, PlannedRun]]:
         """Return the first runs of all methods, ordered by seed."""
@@ -255,7 +276,11 @@ def build_tuning_grid(
     exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
     validation = None if exact else request.trial_overrides.get("validation") or first.validation or DEFAULT_VALIDATION
     trial = {**request.trial_overrides, "validation": validation, "probe": None}  # Tuning needs no probe.
-    searches = {label: MethodSearch(label, scenarios[label], grid, trial) for label, grid in grids.items() if grid}
+    searches = {
+        label: MethodSearch(label, scenarios[label], grid, trial, has_horizon=request.aims_at_margin)
+        for label, grid in grids.items()
+        if grid
+    }
     problems: dict[Problem, None] = {}
     for label, search in searches.items():
         for point in search.space.grid:
@@ -266,7 +291,9 @@ def build_tuning_grid(
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
     if problems:
         raise ScenarioError(list(problems))
-    count = request.budget or request.num_seeds
+    count = request.num_seeds
+    if request.budget is not None:
+        count = max([count, *(_count_allowed_runs(request, search.grid) for search in searches.values())])
     start = first.seed + TUNING_SEED_OFFSET
     fresh = (seed % 2**63 for seed in range(start, start + count + len(seeds)) if seed % 2**63 not in seeds)
     return TuningGrid(request, validation, tuple(islice(fresh, count)), searches, skip_reasons)
@@ -312,9 +339,12 @@ def _choose_grids(
     grids: dict[str, CandidateValues] = {}
     skip_reasons: dict[tuple[str, str], str] = {}
     for label, scenario in scenarios.items():
-        grid = {}
+        grid: dict[str, tuple[Any, ...]] = {}
         for key, values in {**request.default_axes, **request.axes_by_label.get(label, request.axes)}.items():
-            if _config_lacks_key(scenario, key):
+            is_momentum = key == MOMENTUM and request.momentum
+            if is_momentum and (reason := explain_no_momentum(scenario)):
+                skip_reasons[label, key] = reason
+            elif not is_momentum and _config_lacks_key(scenario, key):
                 skip_reasons[label, key] = "it has no such option"
             elif any(_are_scenario_keys_equal_or_nested(key, explicit) for explicit in explicit_keys[label]):
                 skip_reasons[label, key] = "the entry sets it explicitly"
@@ -322,6 +352,8 @@ def _choose_grids(
                 skip_reasons[label, key] = FIXED_BY_SETTING
             elif values:
                 grid[key] = _reject_duplicates(request, key, values)
+            elif is_momentum:
+                grid[key] = (read_momentum(scenario),)
             elif (rate := _get_by_dotted_key(scenario, key)) and is_scenario_valid_with_value(scenario, key, rate / 2):
                 grid[key] = (rate,)
             else:
@@ -357,10 +389,14 @@ def _reject_tuned_trial_keys(request: HyperparameterTuningOptions, grids: Mappin
             )
 
 
+def _count_allowed_runs(request: HyperparameterTuningOptions, grid: CandidateValues) -> int:
+    return count_allowed_runs(request.budget, len(grid), request.num_seeds, prod(map(len, grid.values())))
+
+
 def _check_number_of_runs(request: HyperparameterTuningOptions, grids: Mapping[str, CandidateValues]) -> None:
     counts = {label: request.num_seeds * prod(map(len, grid.values())) for label, grid in grids.items() if grid}
     for label, count in counts.items():
-        if request.budget is not None and count > request.budget:
+        if count > _count_allowed_runs(request, grids[label]):
             raise ScenarioError(
                 f"{request.name_option()}: the starting values of {label} need {count:,} runs, but the budget is "
                 f"{request.budget}; list fewer values or seeds, or raise `tune.budget`"

@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import prod
 from operator import index
-from typing import Any, SupportsIndex
+from typing import Any, Literal, SupportsIndex
 
+from fedsim.analysis.tuning import MOMENTUM
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.scenario import Scenario, convert_to_yaml_value, parse_yaml_text
@@ -18,7 +19,7 @@ from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.raw_scenario import build_error_at_location
 from fedsim.scenario.scenario import Setting
-from fedsim.scenario.tuning import Tuning
+from fedsim.scenario.tuning import Budget, Tuning, read_budget
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import (
     MappingNode,
@@ -45,7 +46,7 @@ class HyperparameterTuningOptions:
     axes_by_label: Mapping[str, CandidateValues] = field(default_factory=dict)
     """The entries that have their own grid instead of `axes`."""
     trial_overrides: Mapping[str, Any] = field(default_factory=dict)
-    budget: int | None = None
+    budget: Budget | None = None
     """The runs that each method may spend on a search. Without it, the grids are fixed."""
     fixed_keys: tuple[str, ...] = ()
     locations: Mapping[str, tuple[str, SourceLocation] | None] = field(default_factory=dict)
@@ -56,6 +57,13 @@ class HyperparameterTuningOptions:
     stored_search: str | None = None
     named_keys: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The keys that the user lists for a single entry, by its label."""
+    until: float | Literal["auto"] | None = None
+    momentum: bool = False
+
+    @property
+    def aims_at_margin(self) -> bool:
+        """Whether the search is the climb that closes the margin. A plain budget is not, so it keeps its trials."""
+        return self.until is not None or self.momentum
 
     @property
     def all_axes(self) -> CandidateValues:
@@ -65,8 +73,9 @@ class HyperparameterTuningOptions:
 
     @property
     def default_axes(self) -> CandidateValues:
-        """The rates that a search tunes without being asked. They start at each method's own values."""
-        return {key: () for key in RATES if self.budget is not None and key not in self.fixed_keys}
+        """The keys that a search tunes without a list of values. They start at each method's own."""
+        keys = (*RATES, MOMENTUM) if self.momentum else RATES
+        return {key: () for key in keys if self.budget is not None and key not in self.fixed_keys}
 
     def name_option(self, key: str = "") -> str:
         """Say where the user asked for a key, for an error message."""
@@ -187,6 +196,7 @@ def request_from_section(
 
     locations: dict[str, tuple[str, SourceLocation] | None] = {"": locate(), "metric": locate("metric")}
     locations |= {key: locate("grid", key) for key in section.grid}
+    budget = read_budget(section)
     grids = {}
     named = {}
     for name, own in section.entries.items():
@@ -195,18 +205,20 @@ def request_from_section(
         named[label] = [*map(qualify_key, own)]
         for key in own:
             locations.setdefault(qualify_key(key), locate("entries", name, key))
-        grids[label] = free(combine_grids(own, section.grid, section.budget, f"{path}.entries.{name}"))
+        grids[label] = free(combine_grids(own, section.grid, budget, f"{path}.entries.{name}"))
     return HyperparameterTuningOptions(
         axes=free(section.grid),
         num_seeds=section.seeds,
         metric=section.metric,
         axes_by_label=grids,
         trial_overrides=free(section.trials),
-        budget=section.budget,
+        budget=budget,
         fixed_keys=tuple(fixed),
         locations=locations,
         search=section.search,
         named_keys=named,
+        until=section.until or ("auto" if budget == "auto" else None),
+        momentum=section.momentum,
     )
 
 
@@ -225,7 +237,7 @@ def _find_entry(scenario: Scenario, name: str, where: tuple[str, SourceLocation]
     raise ScenarioError([build_error_at_location(location, key, text)])
 
 
-def combine_grids(own: CandidateValues, shared: CandidateValues, budget: int | None, where: str) -> CandidateValues:
+def combine_grids(own: CandidateValues, shared: CandidateValues, budget: Budget | None, where: str) -> CandidateValues:
     """Return the keys and values that a method with a grid of its own tries, or starts from if there is a budget."""
     if budget is None:
         return fit_grid_to_budget(own, shared, where)

@@ -11,7 +11,6 @@ import numpy as np
 
 from fedsim.analysis.frames import load_runs
 from fedsim.analysis.results.run_set import get_global_model_metric
-from fedsim.analysis.results.tuning_margin import estimate_margin
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
 from fedsim.core.behaviors import Behaviors
@@ -211,6 +210,7 @@ class TuningProgress:
         untried: dict[str, tuple[dict[str, float], ...]] = {}
         verdicts = {}
         margins: dict[str, float | None] = {}
+        endings = {}
         metrics = {label: self._choose_metric(label) for label in grid.searches}
         for label, search in grid.searches.items():
             groups = self._group_trials(label)
@@ -233,7 +233,11 @@ class TuningProgress:
                 untried[label] = tuple({search.keys[k]: value} for k, value in conclusion.untried)
             # Without a budget, the user asks for the best of the listed values, and for nothing beyond them.
             if grid.request.budget is not None:
-                margins[label] = estimate_margin(self._read_scores(label), conclusion.choice, search.space.list_near)
+                scores = self._read_scores(label)
+                scale = self._read_scale(label)
+                margins[label] = grid.search.measure_margin(search.space, scores, conclusion.choice, scale)
+            if conclusion.ending:
+                endings[label] = conclusion.ending
         counts = (len(self._read_averaged(trial, metrics[trial.run.entry])) for trial in self.trials)
         averaged = min(filter(None, counts), default=self.last)
         summary = GridSearchResults(
@@ -245,7 +249,7 @@ class TuningProgress:
             skip_reasons=grid.skip_reasons,
             last=max(self.last, averaged),
             num_averaged=averaged,
-            budget=grid.request.budget,
+            budget=grid.budget,
             open_keys=open_keys,
             edge_keys=edge_keys,
             metrics={label: metric for label, metric in metrics.items() if metric != self.metric},
@@ -254,6 +258,7 @@ class TuningProgress:
             caveats=(*grid.caveats, *_list_rising_rates(chosen)),
             untried=untried,
             margins=margins,
+            endings=endings,
             _catalogs={label: self._read_catalog(label) for label in grid.searches},
         )
         return summary, {label: candidate.comparison_scenario for label, candidate in chosen.items()}

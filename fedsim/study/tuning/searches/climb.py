@@ -39,17 +39,22 @@ class Climb(Search):
         fit = fit_scores(scores)
         room = min(BATCH, left)
         return (
-            take_new(space, scores, _walk(space, scores, scale), room)
-            or take_new(space, scores, _list_promising(space, scores, fit), room)
-            or _list_rivals(scores, fit)[:left]
+            list_first_stages(space, scores, fit, scale, room)
+            or list_rivals(scores, fit)[:left]
             or take_new(space, scores, _look_further(space, scores, fit, scale), room)
         )
 
     def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
-        return self.mark(space, scores, _rank(scores, fit_scores(scores))[0])
+        return self.mark(space, scores, rank_means(scores, fit_scores(scores))[0])
 
 
-def _rank(scores: Scores, fit: Fit[Point]) -> list[Point]:
+def list_first_stages(space: Space, scores: Scores, fit: Fit[Point], scale: Scale, room: int) -> list[Point]:
+    """Return the next points of the walk, or else of the leader's neighbors."""
+    walk = take_new(space, scores, _walk(space, scores, scale), room)
+    return walk or take_new(space, scores, _list_promising(space, scores, fit), room)
+
+
+def rank_means(scores: Scores, fit: Fit[Point]) -> list[Point]:
     """Return the points, the best first. A tie goes to the earlier point, or the leader would drift on a plateau."""
     return sorted(scores, key=lambda point: fit.means.get(point, -inf), reverse=True)
 
@@ -87,13 +92,14 @@ def _walk(space: Space, scores: Scores, scale: Scale) -> Iterator[Point]:
         if best == low or (is_lost and low[axis] > start[axis] / REACH):
             ends.append(space.move(low, {axis: 1 / COARSE}))
         yield from ends
-        if ends or not progress < CHANCE:
+        may_have_learned = isnan(progress) or progress >= CHANCE
+        if ends or may_have_learned:
             return
 
 
 def _list_promising(space: Space, scores: Scores, fit: Fit[Point]) -> list[Point]:
     """Return the leader's untried neighbors, by the mean score of their own. One in unknown territory comes first."""
-    leader = _rank(scores, fit)[0]
+    leader = rank_means(scores, fit)[0]
     worst = min(fit.means.values(), default=0.0)
 
     def guess(point: Point) -> float:
@@ -103,9 +109,9 @@ def _list_promising(space: Space, scores: Scores, fit: Fit[Point]) -> list[Point
     return sorted((point for point in space.list_near(leader) if point not in scores), key=guess, reverse=True)
 
 
-def _list_rivals(scores: Scores, fit: Fit[Point]) -> list[Point]:
+def list_rivals(scores: Scores, fit: Fit[Point]) -> list[Point]:
     """Return those with the fewest seeds among the points that the noise cannot separate from the leader."""
-    ranked = [point for point in _rank(scores, fit) if point in fit.means]
+    ranked = [point for point in rank_means(scores, fit) if point in fit.means]
 
     def is_close(point: Point) -> bool:
         error = fit.noise * sqrt(1 / len(scores[point]) + 1 / len(scores[ranked[0]]))
@@ -121,7 +127,7 @@ def _list_rivals(scores: Scores, fit: Fit[Point]) -> list[Point]:
 
 def _look_further(space: Space, scores: Scores, fit: Fit[Point], scale: Scale) -> Iterator[Point]:
     """Yield points that are worth a spare run. The neighbors of a point that hardly learned are not."""
-    leader, *others = _rank(scores, fit)
+    leader, *others = rank_means(scores, fit)
     yield from space.list_along_ridge(leader, COARSE)
     best = scale.measure_progress(fit.means.get(leader, -inf))
     for point in others:

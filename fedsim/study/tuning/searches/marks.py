@@ -7,6 +7,8 @@ from math import isclose, prod
 
 from fedsim.study.tuning.searches.space import COARSE, FINE, Point, Scores, Space
 
+NUMERIC = "rate", "number", "integer", "momentum"
+
 
 def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
     """Return the axes on which `best` is not bracketed: a valid side lacks a point that differs on that axis alone."""
@@ -32,7 +34,7 @@ def find_untried_steps(space: Space, scores: Scores, best: Point) -> list[tuple[
     [(0, 2.0)]
     """
     steps = []
-    for k, factor in product(space.find_axes("rate", "number", "integer"), (1 / FINE, FINE)):
+    for k, factor in product(space.find_axes(*NUMERIC), (1 / FINE, FINE)):
         point = space.move(best, {k: factor})
         if not any(lies_between(other, best, point) for other in scores) and space.is_valid(point):
             steps.append((k, point[k]))
@@ -41,7 +43,7 @@ def find_untried_steps(space: Space, scores: Scores, best: Point) -> list[tuple[
 
 def find_edge_axes(space: Space, scores: Scores, best: Point) -> list[int]:
     """Return the numeric axes with a valid side that was not tried, even with the other values a coarse step off."""
-    numeric = space.find_axes("rate", "number", "integer")
+    numeric = space.find_axes(*NUMERIC)
     if len(scores) > 1 and len({seeds[0] for seeds in scores.values()}) == 1:
         return numeric
 

@@ -8,6 +8,7 @@ from importlib import import_module
 from math import isfinite
 from typing import Protocol, get_args
 
+from fedsim.analysis.results.tuning_margin import estimate_margin
 from fedsim.core import ScenarioError
 from fedsim.scenario.tuning import SearchName
 from fedsim.study.tuning.searches.marks import find_edge_axes, find_open_axes, find_untried_steps
@@ -26,6 +27,8 @@ class Conclusion:
     open_axes: Sequence[int]
     edge_axes: Sequence[int]
     untried: Sequence[tuple[int, float]] = ()
+    ending: str = ""
+    """Why a search ended, if it aims at a margin."""
 
 
 class Search(Protocol):
@@ -45,6 +48,10 @@ class Search(Protocol):
     def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
         """Choose a point. By default, that is the best of those with the most seeds."""
         return self.mark(space, scores, rank_points(scores)[0])
+
+    def measure_margin(self, space: Space, scores: Scores, choice: Point, scale: Scale) -> float | None:
+        """Return the choice's tuning margin, or None if it is unknown."""
+        return estimate_margin(scores, choice, space.list_near, scale.perfect)
 
     @staticmethod
     def mark(space: Space, scores: Scores, choice: Point, more_edges: Sequence[int] = ()) -> Conclusion:
@@ -66,6 +73,10 @@ def choose_search(request: HyperparameterTuningOptions, stored: str | None) -> S
         )
     if request.budget is None:
         return load_search(GRID)
+    if request.aims_at_margin:
+        from fedsim.study.tuning.searches.closing import Closing
+
+        return Closing(request.until)
     if stored == GRID:
         stored = None
     return load_search(request.search or stored or DEFAULT)

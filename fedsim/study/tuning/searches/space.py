@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
-from math import inf, isfinite, nan
+from math import floor, inf, isfinite, log2, nan, sqrt
 from typing import Literal
 
 from fedsim.analysis.tuning import rank_scores
@@ -23,6 +23,7 @@ COARSE = 4.0
 FINE = 2.0
 REACH = COARSE**4
 """How far a search looks for a first sign of learning."""
+MAX_HORIZON = 128
 
 # Progress below the first is noise. Below the second, a peak may be noise too.
 CHANCE = 0.05
@@ -34,7 +35,7 @@ class Axis:
     """One tuned key, with its starting values and its valid range. The values of a choice are only indices."""
 
     starts: tuple[float, ...]
-    kind: Literal["rate", "number", "integer", "choice"] = "rate"
+    kind: Literal["rate", "number", "integer", "choice", "momentum"] = "rate"
     low: float = 0.0
     high: float = inf
     includes_low: bool = True
@@ -46,6 +47,8 @@ class Axis:
         >>> Axis((0.9,), "number", high=1, includes_high=False).scale(0.9, 2)
         0.95
         """
+        if self.kind == "momentum":
+            return self._scale_horizon(value, factor)
         if value == 0 and factor > 1:
             moved = min((start for start in self.starts if start > 0), default=min(self.high, 1)) / factor
         else:
@@ -57,6 +60,24 @@ class Axis:
         if moved <= self.low:
             return self.low if self.includes_low else round(self.low + (value - self.low) * factor, 12)
         return moved
+
+    def _scale_horizon(self, momentum: float, factor: float) -> float:
+        """Multiply the horizon 1 / (1 - momentum). One that is nearer to 1 than to 2 means no momentum.
+
+        >>> [Axis((0.9,), "momentum").scale(*move) for move in ((0.9, 2), (0.8, 0.5), (0.6, 0.5), (0.0, 2))]
+        [0.95, 0.6, 0.0, 0.6]
+        """
+        horizon = 1 / (1 - momentum)
+        if momentum == 0:
+            # Step up to the values that a step down from the start gives.
+            start = 1 / (1 - self.starts[0])
+            horizon = start / 2 ** floor(log2(start) + 0.5)
+        horizon *= factor
+        if horizon < sqrt(2):
+            return 0.0
+        if horizon > MAX_HORIZON:
+            return momentum
+        return round(1 - 1 / horizon, 12)
 
 
 @dataclass(frozen=True)
@@ -88,9 +109,14 @@ class Space:
         [(1.0, 0.5), (1.0, 2.0), (0.5, 1.0), (2.0, 1.0), (0.5, 2.0), (2.0, 0.5)]
         """
         rates = self.find_axes("rate")
-        axes = [*reversed(rates), *self.find_axes("number", "integer")]
+        axes = [*reversed(rates), *self.find_axes("number", "integer", "momentum")]
         near = [self.move(point, {k: factor}) for k in axes for factor in (1 / FINE, FINE)]
         near += self.list_along_ridge(point, FINE)
+        # Momentum multiplies the step by its horizon, so a rate makes up for it.
+        for k, rate, factor in product(self.find_axes("momentum"), rates[-1:], (1 / FINE, FINE)):
+            moved = self.move(point, {k: factor, rate: 1 / factor})
+            if moved[k] != point[k]:
+                near.append(moved)
         for k in self.find_axes("choice"):
             near += [(*point[:k], value, *point[k + 1 :]) for value in self.axes[k].starts]
         return [other for other in dict.fromkeys(near) if other != point and self.is_valid(other)]

@@ -1,0 +1,131 @@
+"""The climb of `tune.until`, `budget: auto` and `tune.momentum`: it spends its runs on closing the tuning margin.
+
+It walks, tries the leader's neighbors and measures the noise as `climb.py` does. It then ends if the margin is at most
+`until`. Otherwise it trains the points that add most to the margin, whether they are new or need a further seed.
+
+Two rules keep the margin from staying open for ever:
+
+- A cliff shows what a step can lose, and not what it can gain. It therefore sets no step of the margin.
+- Once halving a number has made little difference, that number is not halved again.
+
+`until` and the budget only end the sequence, so a smaller `until` or a larger budget repeats no run.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from math import isfinite, isnan
+from typing import Literal
+
+from fedsim.analysis.results.tuning_margin import Fit, estimate_margin, fit_scores, split_margin
+from fedsim.analysis.tuning import AT_CAP, CLOSED, NOISY, PLATEAU
+from fedsim.study.tuning.searches.climb import BATCH, MAX_SEEDS, Climb, list_first_stages, list_rivals, rank_means
+from fedsim.study.tuning.searches.search import Conclusion
+from fedsim.study.tuning.searches.space import FINE, Point, Scale, Scores, Space
+
+POINT = 0.01
+SHARE_OF_GAIN = 0.015
+SHARE_OF_REST = 0.05
+CLIFF = 1.5
+"""A difference of more than this many small gains between two neighbors is a cliff."""
+
+
+@dataclass(frozen=True)
+class Closing(Climb):
+    """The climb that ends at the margin `until`. `auto` stands for a small gain, and None for no margin."""
+
+    until: float | Literal["auto"] | None = "auto"
+
+    @property
+    def name(self) -> str:
+        return "climb"
+
+    def propose(self, space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
+        if not scores:
+            return super().propose(space, scores, budget, scale)
+        left = budget - sum(map(len, scores.values()))
+        return self._continue(space, scores, scale)[:left]
+
+    def _continue(self, space: Space, scores: Scores, scale: Scale) -> list[Point]:
+        """Return the next batch, whatever is left of the budget."""
+        fit = fit_scores(scores)
+        leader = rank_means(scores, fit)[0]
+        small = measure_small_gain(scale, fit)
+        space = _stop_idle_halving(space, scores, fit, small)
+        if points := list_first_stages(space, scores, fit, scale, BATCH):
+            return points
+        if isnan(fit.noise):
+            return list_rivals(scores, fit)
+        shares = split_margin(scores, leader, space.list_near, scale.perfect, CLIFF * small)
+        if shares is None:
+            return super().propose(space, scores, MAX_SEEDS * (len(scores) + 1), scale)
+        if self._is_closed(sum(shares.values()), small):
+            return []
+        ranked = sorted((point for point in shares if shares[point] > 0), key=shares.__getitem__, reverse=True)
+        points = [point for point in ranked if len(scores.get(point, ())) < MAX_SEEDS][:BATCH]
+        # A seed that the leader lacks would show only that seed's effect.
+        if points and len(scores.get(points[0], ())) >= len(scores[leader]):
+            return [points[0], leader]
+        return points
+
+    def _is_closed(self, margin: float, small: float) -> bool:
+        if self.until is None:
+            return False
+        return margin <= (small if self.until == "auto" else self.until)
+
+    def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
+        fit = fit_scores(scores)
+        small = measure_small_gain(scale, fit)
+        conclusion = super().conclude(_stop_idle_halving(space, scores, fit, small), scores, scale)
+        margin = self.measure_margin(space, scores, conclusion.choice, scale)
+        if margin is None:
+            ending = PLATEAU
+        elif self._continue(space, scores, scale):
+            ending = AT_CAP
+        elif self.until is None or self._is_closed(margin, small):
+            ending = CLOSED
+        else:
+            ending = NOISY
+        return replace(conclusion, ending=ending)
+
+    def measure_margin(self, space: Space, scores: Scores, choice: Point, scale: Scale) -> float | None:
+        fit = fit_scores(scores)
+        small = measure_small_gain(scale, fit)
+        space = _stop_idle_halving(space, scores, fit, small)
+        return estimate_margin(scores, choice, space.list_near, scale.perfect, CLIFF * small)
+
+
+def measure_small_gain(scale: Scale, fit: Fit[Point]) -> float:
+    """Return the gain that is not worth more runs: a point of accuracy, or its like in another unit.
+
+    Raw targets give an untrained model a huge error, so the leader's gain alone would be no guide.
+
+    >>> measure_small_gain(Scale(0.1, 1.0), Fit({(1.0,): 0.6}, 0.0))
+    0.01
+    >>> measure_small_gain(Scale(-9000.0, 0.0), Fit({(1.0,): -20.0}, 0.0))
+    1.0
+    """
+    if scale.perfect == 1:
+        return POINT
+    best = max(fit.means.values(), default=0.0)
+    rest = scale.perfect - best if isfinite(scale.perfect) else abs(best)
+    gain = best - scale.untrained
+    if isnan(gain) or gain <= 0:
+        return SHARE_OF_GAIN * rest
+    return min(SHARE_OF_GAIN * gain, SHARE_OF_REST * rest)
+
+
+def _stop_idle_halving(space: Space, scores: Scores, fit: Fit[Point], small: float) -> Space:
+    """Return the space without the values below a number's smallest, if the halving that led there did little.
+
+    Near zero, a score is about linear in the number, so all further halvings together would do as much as that one.
+    """
+    axes = list(space.axes)
+    ranked = [point for point in rank_means(scores, fit) if point in fit.means]
+    for k in space.find_axes("number"):
+        lowest = min(point[k] for point in scores)
+        pairs = ((point, space.move(point, {k: FINE})) for point in ranked if point[k] == lowest)
+        changes = [fit.means[point] - fit.means[before] for point, before in pairs if before in fit.means]
+        if lowest < min(axes[k].starts) and changes and abs(changes[0]) < small:
+            axes[k] = replace(axes[k], low=lowest, includes_low=True)
+    return replace(space, axes=axes)
