@@ -10,13 +10,15 @@
 - The *gain* of momentum is the best point's accuracy, less that of the best point without momentum. A search keeps the
   share of it by which its choice beats that of `auto` without momentum.
 - A start at 0.875 stands for `fedavgm`'s 0.9.
+- On the lattice on which 0.9 harms, a smaller momentum still gains. The row `only harms` was therefore added after
+  the recording. It leaves out the horizons 2 and 4, so that the first step up gives 0.875.
 """
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import combinations
 from math import log2
@@ -52,6 +54,7 @@ from fedsim.study.tuning.searches.space import Axis, Point, Scale, Space
 
 METRICS = ACCURACY, ERRORS, LOSS = "accuracy", "errors", "loss"
 LETTER_CHANCE = 1 / 26
+ONLY_HARMS = "only harms"
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,7 +85,16 @@ def load_momentum_lattices() -> dict[str, MomentumLattice]:
         )
         method = momentum_lattices.TASKS[task][-1]
         lattices[task] = MomentumLattice(method, task, accuracies, losses, float(values[:, 1, 0, 0].mean()))
+    lattices[ONLY_HARMS] = _skip_small_horizons(lattices[momentum_lattices.HARMS])
     return lattices
+
+
+def _skip_small_horizons(lattice: MomentumLattice) -> MomentumLattice:
+    def shift(runs: Mapping[tuple[int, ...], Any]) -> dict[tuple[int, ...], Any]:
+        plain = {powers: one for powers, one in runs.items() if powers[2] == 0}
+        return plain | {(client, server + 2, k - 2): one for (client, server, k), one in runs.items() if k > 2}
+
+    return replace(lattice, runs=shift(lattice.runs), losses=shift(lattice.losses))
 
 
 def read_scores(lattice: Any, point: Point, metric: str) -> Any:
@@ -192,7 +204,7 @@ def list_rows_of_rates(parts: Sequence[str] = PARTS) -> Iterator[list[str]]:
             yield [part, f"auto, by {metric}", *format_figures(measure(lattices, Closing(), third, metric), metric)]
 
 
-def list_rows_of_momentum(tasks: Sequence[str] = tuple(momentum_lattices.TASKS)) -> Iterator[list[str]]:
+def list_rows_of_momentum(tasks: Sequence[str] = (*momentum_lattices.TASKS, ONLY_HARMS)) -> Iterator[list[str]]:
     for task in tasks:
         lattice = load_momentum_lattices()[task]
         gain = 100 * (find_best(lattice) - find_best(lattice, with_third_key=False))

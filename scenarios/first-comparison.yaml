@@ -9,10 +9,12 @@ participation:  # A client's labels decide how often it is available.
   probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}
 compare:
   - {name: fedavg, weights: uniform}
+  - fedavgm
   - fedvarp
   - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau
+  - fedstale_recent
   - {name: gossip, preset: churn, evaluate_nodes: 10, label: Gossip}
-tune: {budget: 28}  # Each method gets 28 runs to find its learning rates.
+tune: auto  # Each method searches for its learning rates until little is left to gain.
 seeds: 10
 engine: {nodes: 1}  # Runs this small are faster without splitting their clients.

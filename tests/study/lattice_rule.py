@@ -5,10 +5,12 @@ its accuracy, and the rule sets it to what a recorded run reached with the same 
 """
 
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import numpy as np
 import torch
 
+from benchmarks.auto_replay import load_momentum_lattices
 from benchmarks.tuning_replay import CHANCE, CIFAR, LATE, NUM_TRIAL_SEEDS, TEST, load_lattices
 from fedsim.core import Rule
 from fedsim.study.tuning.planning import TUNING_SEED_OFFSET
@@ -26,6 +28,10 @@ class Threshold(torch.nn.Module):
 
 
 def get_lattice(method):
+    if method == "flat":
+        return SimpleNamespace(read=lambda _: np.full((14, 2), 0.25))
+    if method in load_momentum_lattices():
+        return load_momentum_lattices()[method]
     return next(one for one in load_lattices() if (one.part, one.method) == (CIFAR, method))
 
 
@@ -38,6 +44,8 @@ class Replay(Rule):
 
     def start(self, params, population):
         rates = population.local_training.lr / START * 2.0 ** self.shift[0], self.server_lr * 2.0 ** self.shift[1]
+        if self.server_optimizer is not None:
+            rates += (self.server_optimizer.momentum,)
         runs = get_lattice(self.method).read(rates)
         if population.seed >= TUNING_SEED_OFFSET:
             accuracy = runs[population.seed - TUNING_SEED_OFFSET, LATE]

@@ -46,7 +46,7 @@ def hill(client=0, server=0, noise=0.0):
 
 def test_every_name_is_a_file_with_a_search():
     files = {path.stem for path in Path(searches.__file__).parent.glob("*.py")}
-    names = files - {"__init__", "search", "space", "marks"}
+    names = files - {"__init__", "search", "space", "marks", "closing"}
     assert {load_search(name).name for name in names} == {"grid", *get_args(SearchName)}
 
 

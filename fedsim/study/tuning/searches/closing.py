@@ -56,6 +56,9 @@ class Closing(Climb):
             return points
         if isnan(fit.noise):
             return list_rivals(scores, fit)
+        # One lucky seed must not end the search.
+        if len(scores[leader]) == 1:
+            return [leader]
         shares = split_margin(scores, leader, space.list_near, scale.perfect, CLIFF * small)
         if shares is None:
             return super().propose(space, scores, MAX_SEEDS * (len(scores) + 1), scale)

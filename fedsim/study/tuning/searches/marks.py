@@ -7,8 +7,6 @@ from math import isclose, prod
 
 from fedsim.study.tuning.searches.space import COARSE, FINE, Point, Scores, Space
 
-NUMERIC = "rate", "number", "integer", "momentum"
-
 
 def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
     """Return the axes on which `best` is not bracketed: a valid side lacks a point that differs on that axis alone."""
@@ -17,6 +15,8 @@ def find_open_axes(space: Space, scores: Scores, best: Point) -> list[int]:
         tried = {point[k] for point in scores if (*point[:k], best[k], *point[k + 1 :]) == best}
         if space.axes[k].kind == "choice":
             untried = [(*best[:k], value, *best[k + 1 :]) for value in space.axes[k].starts if value not in tried]
+        elif space.axes[k].kind == "momentum":
+            untried = [point for point in space.list_along_horizon(best) if point not in scores]
         else:
             ends = {1 / FINE: min(tried), FINE: max(tried)}
             untried = [space.move(best, {k: factor}) for factor, end in ends.items() if end == best[k]]
@@ -34,7 +34,7 @@ def find_untried_steps(space: Space, scores: Scores, best: Point) -> list[tuple[
     [(0, 2.0)]
     """
     steps = []
-    for k, factor in product(space.find_axes(*NUMERIC), (1 / FINE, FINE)):
+    for k, factor in product(space.find_axes("rate", "number", "integer"), (1 / FINE, FINE)):
         point = space.move(best, {k: factor})
         if not any(lies_between(other, best, point) for other in scores) and space.is_valid(point):
             steps.append((k, point[k]))
@@ -43,7 +43,7 @@ def find_untried_steps(space: Space, scores: Scores, best: Point) -> list[tuple[
 
 def find_edge_axes(space: Space, scores: Scores, best: Point) -> list[int]:
     """Return the numeric axes with a valid side that was not tried, even with the other values a coarse step off."""
-    numeric = space.find_axes(*NUMERIC)
+    numeric = space.find_axes("rate", "number", "integer")
     if len(scores) > 1 and len({seeds[0] for seeds in scores.values()}) == 1:
         return numeric
 

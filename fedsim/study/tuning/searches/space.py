@@ -101,7 +101,7 @@ class Space:
         return tuple(self.axes[k].scale(value, move[k]) if k in move else value for k, value in enumerate(point))
 
     def list_near(self, point: Point) -> list[Point]:
-        """Return the valid points one fine step away: along one axis, or along the *ridge* of the two rates.
+        """Return the valid points one fine step away: along one axis, the horizon, or the *ridge* of the two rates.
 
         On the ridge, the product of the rates is constant. Good values lie along it.
 
@@ -109,17 +109,26 @@ class Space:
         [(1.0, 0.5), (1.0, 2.0), (0.5, 1.0), (2.0, 1.0), (0.5, 2.0), (2.0, 0.5)]
         """
         rates = self.find_axes("rate")
-        axes = [*reversed(rates), *self.find_axes("number", "integer", "momentum")]
+        axes = [*reversed(rates), *self.find_axes("number", "integer")]
         near = [self.move(point, {k: factor}) for k in axes for factor in (1 / FINE, FINE)]
         near += self.list_along_ridge(point, FINE)
-        # Momentum multiplies the step by its horizon, so a rate makes up for it.
-        for k, rate, factor in product(self.find_axes("momentum"), rates[-1:], (1 / FINE, FINE)):
-            moved = self.move(point, {k: factor, rate: 1 / factor})
-            if moved[k] != point[k]:
-                near.append(moved)
+        near += self.list_along_horizon(point)
         for k in self.find_axes("choice"):
             near += [(*point[:k], value, *point[k + 1 :]) for value in self.axes[k].starts]
         return [other for other in dict.fromkeys(near) if other != point and self.is_valid(other)]
+
+    def list_along_horizon(self, point: Point) -> list[Point]:
+        """Return the points with half and twice the momentum's horizon. The last rate keeps the length of the step.
+
+        >>> Space([Axis((1.0,)), Axis((1.0,)), Axis((0.0,), "momentum")]).list_along_horizon((1.0, 1.0, 0.5))
+        [(1.0, 2.0, 0.0), (1.0, 0.5, 0.75)]
+        """
+        points = []
+        for k, factor in product(self.find_axes("momentum"), (1 / FINE, FINE)):
+            moved = self.move(point, {k: factor} | dict.fromkeys(self.find_axes("rate")[-1:], 1 / factor))
+            if moved[k] != point[k]:
+                points.append(moved)
+        return points
 
     def list_along_ridge(self, point: Point, factor: float) -> list[Point]:
         """Return the points that divide one rate by a factor and multiply the other, if there are two rates."""
