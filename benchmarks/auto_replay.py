@@ -11,7 +11,7 @@
   share of it by which its choice beats that of `auto` without momentum.
 - A start at 0.875 stands for `fedavgm`'s 0.9.
 - On the lattice on which 0.9 harms, a smaller momentum still gains. The row `only harms` was therefore added after
-  the recording. It leaves out the horizons 2 and 4, so that the first step up gives 0.875.
+  the recording. It leaves out the horizons 2 and 4, so that each momentum stands for four times its horizon.
 """
 
 from __future__ import annotations
