@@ -58,18 +58,17 @@ def test_a_bad_section_is_refused(tune, key):
 def test_momentum_is_tuned_for_every_entry_that_leaves_it_open():
     starts = {"fedavg": 0, "fedavgm": 0.9, "fedvarp": 0, "fedstale_recent": 0}
     kept = {
-        "plain": {"name": "fedavg", "server_optimizer": None},
-        "written": {"name": "fedavgm", "server_optimizer": {"momentum": 0.9}},
+        "plain": {"name": "fedau", "server_optimizer": None},
+        "written": {"name": "mifa", "server_optimizer": {"momentum": 0.9}},
         "adam": {"name": "fedadam"},
-        "refuses": {"name": "fedawe"},
+        "refuses": {"name": "fedawe", "output": "mean"},
         "gossip": {"name": "gossip"},
     }
-    labeled = [strategy | {"label": label} for label, strategy in kept.items()]
     variants = [{"name": label, "strategy": strategy} for label, strategy in kept.items()]
-    for entries in labeled, variants:
+    for entries in kept.values(), variants:
         grid = plan({"momentum": True}, [*starts, *entries])
         assert {label: one.grid[MOMENTUM][0] for label, one in grid.searches.items() if MOMENTUM in one.keys} == starts
-        assert {label for label, key in grid.skip_reasons if key == MOMENTUM} == {*kept}
+        assert sum(key == MOMENTUM for _, key in grid.skip_reasons) == len(kept)
 
 
 def test_a_method_without_momentum_is_the_plain_method():

@@ -62,7 +62,7 @@ def compare(
         list[str] | None,
         typer.Option(
             metavar="KEY=VALUE,...",
-            help="First tune this key for each strategy; repeat for a grid. For a search, --set tune.budget=24.",
+            help="First tune this key for each strategy; repeat for a grid. For a search, --set tune=auto.",
         ),
     ] = None,
     tune_seeds: Annotated[
@@ -117,6 +117,7 @@ def compare(
     --------
     fedsim compare mine.yaml --strategies fedavg,fedstale:beta=0.5 --seeds 3 --set rounds=20
     """
+    from fedsim.scenario.tuning import estimate_runs
     from fedsim.study.comparison.seeds import choose_seeds, parse_seeds
     from fedsim.study.execution import forking
 
@@ -143,7 +144,9 @@ def compare(
     seed_list = choose_seeds(loaded, None if seeds is None else parse_seeds(seeds))
     is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     num_settings = max(1, len(loaded.origin.settings if loaded.origin is not None else ()))
-    runs_per_method = len(seed_list) + ((loaded.tune is not None and loaded.tune.budget) or 0)
+    runs_per_method = len(seed_list)
+    if loaded.tune is not None:
+        runs_per_method += estimate_runs(loaded.tune)
     if (
         forking.count_worker_processes(
             parallel,

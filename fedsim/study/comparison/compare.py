@@ -282,7 +282,8 @@ class ComparisonPlan:
                 for label in progress.unfinished:
                     own = [trial for trial in progress.trials if trial.run.entry == label]
                     missing = next(trial.run for trial in own if trial.outcome is absent)
-                    runs += [missing] * ((progress.grid.request.budget or 0) - len(own))
+                    if part.grid.budget is not None:
+                        runs += [missing] * (part.grid.count_trials(label) * part.grid.request.num_seeds - len(own))
             runs += [run for _, run in part.plan_runs(self.seeds)]
         return runs
 
