@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from typing import Any
 from unicodedata import normalize
 
@@ -15,9 +13,6 @@ from fedsim.core import ClientData, TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
 
 ClassName = str | int | float | bool
-
-# A dataset's `load` is public, and takes no argument for this.
-_positive: ContextVar[ClassName | None] = ContextVar("positive", default=None)
 
 
 def list_classes(data: ClientData) -> list[Any]:
@@ -54,18 +49,3 @@ def is_positive_first(positive: ClassName | None, classes: Sequence[Any]) -> boo
 def swap_labels(y: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """Exchange the labels 0 and 1."""
     return np.where(y == IGNORE_INDEX, y, 1 - y)
-
-
-@contextmanager
-def loading_with_positive(name: ClassName | None) -> Iterator[None]:
-    """Make this class the second of two before examples are split, so that no split depends on how it is spelled."""
-    token = _positive.set(name)
-    try:
-        yield
-    finally:
-        _positive.reset(token)
-
-
-def get_positive() -> ClassName | None:
-    """Return the class that `loading_with_positive` has named."""
-    return _positive.get()

@@ -15,6 +15,7 @@ import numpy as np
 from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
+from fedsim.data.class_names import ClassName
 from fedsim.data.partitioned import Partitioned
 
 
@@ -26,10 +27,12 @@ class IntendedUse:
     ----------
     ignores_targets : whether `task.ignore_index` is set.
     mark_held_out : marks the clients of `evaluate.held_out`, given the number of all clients.
+    positive : the class in `task.positive`.
     """
 
     ignores_targets: bool = False
     mark_held_out: Callable[[int], Mask] | None = None
+    positive: ClassName | None = None
 
 
 _use: ContextVar[IntendedUse | None] = ContextVar("intended use", default=None)
@@ -48,6 +51,11 @@ def reading_for(use: IntendedUse) -> Iterator[None]:
 def allows_unknown_targets() -> bool:
     """Return whether a row may train on some of its labels."""
     return (_use.get() or IntendedUse()).ignores_targets and get_behaviors().keeps_unknown_labels
+
+
+def get_positive() -> ClassName | None:
+    """Return the class that must be the second of two."""
+    return (_use.get() or IntendedUse()).positive
 
 
 def list_fitting_rows(data: Partitioned) -> Ids:

@@ -26,4 +26,5 @@ def reading_data_for(
         return draw_held_out_clients(None, num_clients, seed)
 
     ignores_targets = task is not None and task.ignore_index is not None
-    return reading_for(IntendedUse(ignores_targets, None if held_out is None else mark_held_out))
+    positive = None if task is None else task.positive
+    return reading_for(IntendedUse(ignores_targets, None if held_out is None else mark_held_out, positive))

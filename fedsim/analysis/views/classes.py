@@ -132,7 +132,7 @@ def _plot_by_rank(results: Results, recalls: _Recalls, orders: Ids) -> Plot:
         means = [float(_average(ranked[:, group], None)) for group in groups]
         marks.append(Line(np.arange(len(groups)), means, method.name, method.style))
     ticks = [_format_share(shares[:, group].mean()).removesuffix(" %") for group in groups]
-    title = "The classes" if len(groups) == count else f"The {count:,} classes in tenths"
+    title = "The classes" if len(groups) == count else f"{count:,} classes in tenths"
     if len(orders) > 1:
-        title += ", ordered within each seed"
+        title += ", ordered in each seed"
     return Plot(title, label_positions(f"a class's {recalls.meaning} (%)", ticks), _RECALL, marks)

@@ -14,8 +14,9 @@ from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.client_names import DataUsers
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
-from fedsim.data.class_names import get_positive, is_positive_first, swap_labels
+from fedsim.data.class_names import is_positive_first, swap_labels
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
+from fedsim.data.intended_use import get_positive
 from fedsim.data.partitioned import (
     Features,
     GivenArrays,
@@ -106,6 +107,7 @@ def partition_arrays(
     )
     if class_names is None:
         class_names = targets.original_labels
+    # The classes change places before any split, which would otherwise depend on how they are spelled.
     if (
         targets.has_single_labels
         and class_names is not None
