@@ -23,6 +23,7 @@ from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.vectors import read_cluster_assignments
+from fedsim.analysis.views import classes
 from fedsim.analysis.views.budgets import list_budget_tables
 from fedsim.analysis.views.chart import Chart, MetricSubplot, name_methods
 from fedsim.analysis.views.clients import build_client_tables
@@ -164,10 +165,11 @@ class Report:
         return Table("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in counts.items()))
 
     def draw_pictures(self) -> dict[str, bytes]:
-        """Return PNGs of each scenario's first seed by title, as far as the runs have recorded their content."""
+        """Return PNGs of the classes and of each scenario's first seed by title, if the runs have their content."""
         runs = {self.results.titles[label]: seeds[min(seeds)].row for label, seeds in self.results.drawn.items()}
         found = [(name, own) for name, row in runs.items() if (own := read_cluster_assignments(self.store, row.run))]
         pictures = (
+            (classes.TITLE, 2, classes.chart_study_classes(self.results)),
             ("Participation", 1, chart_participation(self.store, runs)),
             ("Cluster membership", 2, [chart for run in found[:MAX_HEAT_MAPS] for chart in chart_clusters(*run)]),
             ("Communication graph", 2, [*chart_graphs(self.store, runs)]),
@@ -183,7 +185,8 @@ class Report:
         label, (first, *_) = next(iter(self.results.groups.items()))
         sections = [HtmlReportSection.from_table(table) for table in self.tables]
         for title, png in self.draw_pictures().items():
-            sections.append(HtmlReportSection.from_picture(title, f"{title} of each client", png))
+            description = title if title == classes.TITLE else f"{title} of each client"
+            sections.append(HtmlReportSection.from_picture(title, description, png))
         text = f"<pre>{escape(hide_passwords(first.row.scenario))}</pre>"
         sections += [
             HtmlReportSection.from_table(table, folded=True)

@@ -13,6 +13,7 @@ from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.views.classes import chart_run_classes, chart_study_classes
 from fedsim.analysis.views.dashboard import Drawing
+from fedsim.cli import main
 from fedsim.clients.evaluation import Evaluator
 from fedsim.metrics.class_scores import ClassScores
 from fedsim.metrics.events import RunEnded
@@ -160,6 +161,8 @@ def test_the_reports_of_a_study_draw_each_method(tmp_path):
         mean = sum(run.classes.recall for run in runs) / 2
         np.testing.assert_allclose(mark.x, mean[[tick.split()[0] for tick in plot.y.ticks.values()]])
     assert 'id="recall-by-class"' in (study.folder / "comparison.html").read_text("utf-8")
+    assert main(["report", str(study.folder), "--out", str(tmp_path / "report.html")]) == 0
+    assert 'id="recall-by-class"' in (tmp_path / "report.html").read_text("utf-8")
 
 
 @pytest.mark.parametrize("count", [3, 200])

@@ -145,13 +145,13 @@ def _naive_forecast(results: Results, label: str, metric: str) -> Iterator[str]:
             yield text
 
 
-def _seen_test_set(results: Results, label: str, metric: str) -> Iterator[str]:
-    if not is_held_out_score(metric):
+def _unreliable_scores(results: Results, label: str, metric: str) -> Iterator[str]:
+    if get_subject(metric) or get_probed_rule(metric):
         return
     for run in results.drawn[label].values():
         if reason := results.runs.find_doubts(metric).get(run.row.run):
             yield f"the scores are unreliable: {reason}"
-        elif run.get_summary_section(WARM_START).get("unchecked"):
+        elif is_held_out_score(metric) and run.get_summary_section(WARM_START).get("unchecked"):
             yield "it could not be checked whether the weights in `model.init` have seen the test examples"
 
 
@@ -272,7 +272,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 
 
 CAVEATS = (
-    _seen_test_set,
+    _unreliable_scores,
     _naive_forecast,
     _unequal_conditions,
     _same_days,

@@ -41,6 +41,7 @@ from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.main_metric import get_score
 from fedsim.metrics.registry import MAIN_METRICS
+from fedsim.metrics.validity import UNDEFINED
 from fedsim.run_folder.state import MISSING
 
 Spread = Literal["sd", "ci", "none"]
@@ -130,8 +131,8 @@ class Cell:
 
     @property
     def share_lost(self) -> float:
-        """The fraction of runs that diverged or missed the target. The mean then flatters the method."""
-        return (self.problems[DIVERGED] + self.problems[UNREACHED]) / max(1, len(self.samples))
+        """The fraction of runs that diverged, have no score or missed the target. The mean then flatters the method."""
+        return sum(self.problems[lost] for lost in (DIVERGED, UNDEFINED, UNREACHED)) / max(1, len(self.samples))
 
 
 @dataclass(frozen=True)

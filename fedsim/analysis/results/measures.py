@@ -9,6 +9,7 @@ from math import isfinite, isnan, nan
 
 import numpy as np
 
+from fedsim.analysis.results.definitions import find_mixed_definitions
 from fedsim.analysis.results.grouped import reduce_curve
 from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
@@ -112,8 +113,12 @@ class Measure:
     def better(self) -> str | None:
         """Whether "higher" or "lower" numbers are better, if either."""
         if self.target is None:
-            return self.direction
+            return None if self._has_mixed_definitions else self.direction
         return None if self.runs.find_doubts(self.metric) else "lower"
+
+    @cached_property
+    def _has_mixed_definitions(self) -> bool:
+        return bool(find_mixed_definitions(self.runs.runs, self.metric))
 
     @cached_property
     def averages_rounds(self) -> bool:

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.analysis.results.definitions import find_mixed_definitions
 from fedsim.analysis.results.earlier_doubts import find_probe_doubt, infer_doubts
 from fedsim.analysis.results.methods import NUM_COLORS, assign_styles
 from fedsim.analysis.results.own_runs import PlannedRow
@@ -712,7 +713,10 @@ class RunSet:
             return self._doubts[metric]
         subject = get_subject(metric)
         if subject is None:
-            return self._leaks if is_held_out_score(metric) else {}
+            if metric not in self._doubts:
+                leaks = self._leaks if is_held_out_score(metric) else {}
+                self._doubts[metric] = {**find_mixed_definitions(self.runs, metric), **leaks}
+            return self._doubts[metric]
         if subject not in self._doubts:
             announced = {}
             if self.store is not None and not all(run.row.summary for run in self.runs):
