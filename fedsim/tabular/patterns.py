@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import unicodedata
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
@@ -12,15 +14,17 @@ def is_pattern(name: str) -> bool:
 
 
 def match_pattern(names: Sequence[str], pattern: str) -> list[int]:
-    """Return the columns that a pattern matches. Case is ignored only if it matches none as it is written.
+    """Return the columns that a pattern matches, in any case of letters. Spaces, `-` and `_` stand for each other.
 
-    >>> match_pattern(["a [kW]", "b [V]", "B [kW]"], "* [kW]"), match_pattern(["label:x", "y"], "Label:*")
+    >>> match_pattern(["a [kW]", "b [V]", "B [kW]"], "* [kW]"), match_pattern(["Label Source", "label:x"], "label_*")
     ([0, 2], [0])
     """
     if not is_pattern(pattern):
         return []
     # In a header, brackets enclose units.
-    pattern = pattern.replace("[", "[[]")
-    as_written = [index for index, name in enumerate(names) if name and fnmatchcase(name, pattern)]
-    folded = pattern.casefold()
-    return as_written or [index for index, name in enumerate(names) if name and fnmatchcase(name.casefold(), folded)]
+    folded = _fold(pattern).replace("[", "[[]")
+    return [index for index, name in enumerate(names) if name and fnmatchcase(_fold(name), folded)]
+
+
+def _fold(name: str) -> str:
+    return re.sub(r"[\s_-]", " ", unicodedata.normalize("NFKC", name).casefold())

@@ -85,6 +85,11 @@ def test_an_exact_name_goes_before_a_pattern(users):
     assert list_features(load(users, **ONE_HOT, exclude=["acc:*"])) == [*SENSORS, "a [g]"]
 
 
+def test_a_pattern_covers_columns_that_are_spelled_differently(users):
+    users = [frame.assign(**{"Label Source": 2, "label_id": 3}) for frame in users]
+    assert list_features(load(users, **ONE_HOT, exclude="label_*")) == SENSORS
+
+
 def test_a_pattern_of_labels_finds_the_header_below_a_title(users):
     scenario = describe(users, label=["label:*"])
     for file in Path("users").iterdir():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.core.wording import join_names_for_message
+from fedsim.tabular.patterns import match_pattern
 
 if TYPE_CHECKING:
     from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn
@@ -44,11 +45,13 @@ def describe_labels_among_features(
     match = _LABEL_PREFIX.match(labels[0]) if labels else None
     if match is None:
         return None
-    alike = [one for one in features if one.name.startswith(match[0]) and one.name not in confirmed and _is_binary(one)]
+    pattern = f"{match[0]}*"
+    matches = (features[index] for index in match_pattern([one.name for one in features], pattern))
+    alike = [one for one in matches if one.name not in confirmed and _is_binary(one)]
     if not alike:
         return None
     problem = f"the features {_list_names(alike)} look like further labels, which may reveal the label"
-    return f'{problem}; set `exclude: ["{match[0]}*"]`, or confirm them by name in `features`'
+    return f'{problem}; set `exclude: ["{pattern}"]`, or confirm them by name in `features`'
 
 
 def _is_binary(feature: FeatureColumn) -> bool:
