@@ -12,7 +12,7 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.scenario import load
-from tests.docs.pasted_output import find_wrong_lines
+from tests.docs.pasted_output import NAMED_FILE, find_wrong_lines
 from tests.docs.test_pages import ROOT, read_code_blocks
 
 TROUBLESHOOTING = ROOT / "docs" / "how-to" / "troubleshooting.md"
@@ -23,14 +23,9 @@ FAILING_COMMANDS = [
     )
     for command in re.findall(r"^\$ (fedsim .*)", section, re.MULTILINE)
 ]
-NAMED_FILE = re.compile(
-    r"`(\w+\.(?:py|yaml))`(?:[^\n]|\n(?!\n))*:\n\n```(?:python|yaml)\n(.*?)^```", re.MULTILINE | re.DOTALL
-)
-"""A code block that follows a paragraph with a file name, such as "Save this as `mine.yaml`:"."""
 SHORTENED = {command: ["--parallel", "1", "--set", "rounds=4"] for command in ("compare", "sweep")}
 """Short runs in this process are enough to check these commands, and the words of their output."""
 GUIDES = [
-    "quickstart",
     "how-to/checkpoint-and-resume",
     "how-to/differential-privacy",
     "how-to/write-your-own-method",
@@ -97,8 +92,6 @@ def test_guide_commands_print_what_the_guide_shows(guide: str, capfd: pytest.Cap
             is_whole = not any(arguments[0] in SHORTENED for arguments in commands)
             assert [*find_wrong_lines(block, printed + caplog.text, compares_numbers=is_whole)] == []
     assert printed
-    if guide == "quickstart":
-        exec(read_code_blocks(page, "python")[0], {})
     if guide.endswith("privacy"):
         (rows,) = Path("runs").glob("*/rounds.csv")
         assert "dp_epsilon" in rows.read_text()

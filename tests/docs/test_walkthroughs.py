@@ -1,4 +1,7 @@
-"""Follow the three walk-throughs from an empty folder: briefly, and with `./check --full` as they are written."""
+"""Follow the README, the quickstart and the walk-throughs from an empty folder: briefly, and with `--full` as written.
+
+`./check --outputs NAME` runs `test_NAME` to renew a page; see `walkthroughs.py`.
+"""
 
 import re
 import shlex
@@ -11,84 +14,127 @@ import pytest
 
 from fedsim.cli import main
 from tests.cli.test_reproduce import stand_ins  # noqa: F401
-from tests.docs.pasted_output import find_wrong_lines
-from tests.docs.test_guides import NAMED_FILE
+from tests.docs.pasted_output import NAMED_FILE
 from tests.docs.test_pages import DOCS, ROOT, read_code_blocks
+from tests.docs.walkthroughs import PAGES, Walkthrough, list_commands
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
-PAPER = DOCS / "start/compare-strategies.md"
-DEPLOYMENT = DOCS / "start/plan-a-deployment.md"
-METHOD = DOCS / "start/test-your-method.md"
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+
+
+@pytest.fixture(params=["short", pytest.param("whole", marks=pytest.mark.full)])
+def walk(request, tmp_path, monkeypatch):
+    """The page that the test is named after."""
+    monkeypatch.chdir(tmp_path)
+    name, is_whole = request.function.__name__.removeprefix("test_"), request.param == "whole"
+    renewal = request.config.pluginmanager.get_plugin("renewal")
+    if not is_whole:
+        request.getfixturevalue("quick_studies")
+    elif renewal:
+        assert name in renewal.short, "the short version failed"
+    record = Path(__file__).with_name("short_outputs") / f"{name}.json"
+    return Walkthrough(name, ROOT / PAGES[name], record, is_whole, renewal)
 
 
 @pytest.fixture
-def follow(tmp_path, monkeypatch, capfd):
-    monkeypatch.chdir(tmp_path)
-
+def follow(capfd):
     def follow_page(page, **shortened):
-        """A keyword gives a command further options, or None to omit it. Only the title of its output is checked."""
+        """Return what was printed for each output. A keyword gives a command further options, or None to omit it."""
         for name, text in NAMED_FILE.findall(page.read_text()):
             Path(name).write_text(text)
-        messages = ""
-        for script, shown in re.findall(r"(?s)```sh\n(.*?)```(?:(?:(?!```).)*```text\n(.*?)```)?", page.read_text()):
-            for _, command, *arguments in map(shlex.split, script.splitlines()):
+        printed = []
+        for commands in list_commands(page.read_text()):
+            for command, *arguments in commands:
                 options = shortened.get(command, "")
                 if options is not None:
-                    assert main([command, *arguments, *shlex.split(options)]) == 0, arguments
-            is_whole = command not in shortened
-            expected = shown if is_whole else shown.partition("\n")[0]
-            printed = capfd.readouterr()
-            assert [*find_wrong_lines(expected, printed.out, compares_numbers=is_whole)] == []
-            messages += printed.err
-        return messages
+                    assert main([command, *arguments, *shlex.split(options)]) == 0, capfd.readouterr().err
+            printed.append(capfd.readouterr().out)
+        return printed[:-1]
 
     return follow_page
 
 
-def test_a_short_comparison_gives_the_files_of_the_paper(follow, quick_studies):
-    setting = "--set 'across={data.partition.alpha: [1]}' --set rounds=5 --set evaluate.every=1"
-    messages = follow(PAPER, compare=f"--parallel 1 --seeds 2 --set tune.budget=1 {setting}")
-    assert "data.partition.alpha=1: " in messages
+def test_readme(walk, capfd):
+    (command,) = re.findall(r"`fedsim (compare scenarios/[^`]+)`", walk.page.read_text())
+    Path("scenarios").mkdir()
+    shutil.copy(ROOT / "scenarios/first-comparison.yaml", "scenarios")
+    (scenario,) = read_code_blocks(walk.page, "yaml")
+    assert Path("scenarios/first-comparison.yaml").read_text().endswith(scenario)
+    short = "" if walk.is_whole else "--parallel 1 --seeds 2 --set tune.budget=1 --set rounds=4 --set data.clients=20"
+    assert main(shlex.split(f"{command} {short}")) == 0
+    walk.check([capfd.readouterr().out])
+
+
+def test_quickstart(walk, follow):
+    Path("scenarios").mkdir()
+    shutil.copy(ROOT / "scenarios/quickstart.yaml", "scenarios")
+    walk.check(follow(walk.page, compare="" if walk.is_whole else "--parallel 1"))
+    exec(read_code_blocks(walk.page, "python")[0], {})
+
+
+def test_paper(walk, follow):
+    short = "--parallel 1 --seeds 2 --set tune.budget=1 --set rounds=5 --set evaluate.every=1"
+    walk.check(follow(walk.page, compare="" if walk.is_whole else short))
     assert all(name in Path("main.tex").read_text() for name in ("FedAvg", "FedVARP", "SCAFFOLD"))
     assert Path("curves.caption.txt").read_text()
 
 
 @pytest.mark.full
 @pytest.mark.needs("pdflatex")
-def test_the_comparison_is_as_shown_and_its_paper_compiles(follow):
-    follow(PAPER)
-    Path("paper.tex").write_text(read_code_blocks(PAPER, "latex")[0])
+def test_the_paper_compiles_and_its_study_serves_the_guide_to_tables(follow, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    follow(ROOT / PAGES["paper"])
+    Path("paper.tex").write_text(read_code_blocks(ROOT / PAGES["paper"], "latex")[0])
     log = subprocess.check_output(["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "paper.tex"], text=True)
     assert "Overfull" not in log
     follow(DOCS / "how-to/tables-and-figures.md")
 
 
-def test_a_short_plan_counts_the_time_on_the_log(follow, quick_studies):
+def test_plan(walk, follow):
     shutil.copy(ROOT / "scenarios/traces/fleet-log.csv", ".")
     plans = "--set 'across={participation.round_s: [300, 7200], devices.deadline_s: [240]}'"
-    follow(DEPLOYMENT, compare=f"--parallel 1 --seeds 1 --set stop.target=0.2 {plans}")
-    costs = pd.read_csv("study/target.csv")
-    assert sorted(costs.virtual_s / costs.rounds) == [300, 7200]
+    short = f"--parallel 1 --seeds 1 --set stop.target=0.2 {plans}"
+    walk.check(follow(walk.page, compare="" if walk.is_whole else short))
     assert Path("runs/plan-participation/online.png").is_file()
-
-
-@pytest.mark.full
-def test_the_plan_is_as_shown(follow):
-    shutil.copy(ROOT / "scenarios/traces/fleet-log.csv", ".")
-    follow(DEPLOYMENT)
     costs = pd.read_csv("study/target.csv")
-    hours = costs.virtual_s[costs.setting.str.contains("=300,.*=240")] / 3600
-    assert f"between {hours.min():.0f} and {hours.max():.0f} hours" in DEPLOYMENT.read_text()
+    if walk.is_whole:
+        hours = costs.virtual_s[costs.setting.str.contains("=300,.*=240")] / 3600
+        assert f"between {hours.min():.0f} and {hours.max():.0f} hours" in walk.page.read_text()
+    else:
+        assert sorted(costs.virtual_s / costs.rounds) == [300, 7200]
 
 
-@pytest.mark.usefixtures("stand_ins")
-def test_the_method_gets_a_verdict_on_a_short_card(follow, quick_studies):
-    setting = "{series: [{name: 250 rounds, rounds: 2}]}"
-    data = "--set data.clients=10 --set data.partition=iid --set card.last=1"
-    follow(METHOD, data=None, figure=None, reproduce=f"--parallel 1 --seeds 1 --set 'across={setting}' {data}")
+def test_method(walk, follow, request):
+    shortened = {}
+    if not walk.is_whole:
+        request.getfixturevalue("stand_ins")
+        setting = "{series: [{name: 250 rounds, rounds: 2}]}"
+        data = "--set data.clients=10 --set data.partition=iid --set card.last=1"
+        short = f"--parallel 1 --seeds 1 --set 'across={setting}' {data}"
+        shortened = {"data": None, "figure": None, "reproduce": short}
+    walk.check(follow(walk.page, **shortened))
     assert "Waited" in Path("study/card.tex").read_text()
 
 
-@pytest.mark.full
-def test_the_verdict_on_the_method_is_as_shown(follow):
-    follow(METHOD)
+# nbclient leaves its sockets to the garbage collector.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::DeprecationWarning")
+def test_notebook(walk, tmp_path):
+    from nbclient import NotebookClient
+    from nbformat.v4 import new_code_cell, new_notebook
+
+    blocks = read_code_blocks(walk.page, "python")
+    if not walk.is_whole:
+        short = 'tune={"budget": 2}, rounds=6, parallel=1'
+        blocks = [re.sub(r'tune=(\{.*\}|"auto")', short, block) for block in blocks]
+        assert short in "".join(blocks)
+    notebook = new_notebook(cells=[*map(new_code_cell, blocks)])
+    NotebookClient(notebook, timeout=3000, resources={"metadata": {"path": str(tmp_path)}}).execute()
+    _, _, study, tuning, trials, paper = (cell.outputs for cell in notebook.cells)
+    walk.check(["".join(output.text for output in study if output.get("name") == "stdout")])
+    (progress,) = (output.data["text/plain"] for output in study if output.output_type == "display_data")
+    assert all(text in progress for text in ("Tuning: ", "Waited", "client.lr=", "Final runs: 10 of 10"))
+    assert "Waited" in tuning[0].data["text/html"]
+    assert len(tuning[0].data["text/plain"]) < 1000
+    assert "image/png" in trials[-1].data
+    assert "image/png" in paper[-1].data
+    assert "Waited" in (tmp_path / "main.tex").read_text()
+    assert "confidence interval" in (tmp_path / "curves.caption.txt").read_text()
