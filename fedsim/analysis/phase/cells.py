@@ -40,29 +40,19 @@ class PhaseDiagramAxis:
 
 @dataclass(frozen=True)
 class UpdateBiasAndVariance:
-    """A strategy's squared bias and variance, relative to the squared norm of the full-participation update.
-
-    Each array has one entry per seed, which is NaN if the run is missing.
-    """
+    """A strategy's relative squared bias and variance, for each seed. They are NaN if the run is missing."""
 
     bias2: Vector
     variance: Vector
 
     def compute_mse_of_mean_update(self, rounds: int) -> Vector:
-        """Return, for each seed, the expected squared error of a strategy's update when averaged over several rounds.
-
-        The error is bias^2 + variance / rounds, because averaging reduces the variance but not the bias.
-        """
+        """Return each seed's error for K = `rounds`."""
         return self.bias2 + self.variance / rounds
 
 
 @dataclass(frozen=True)
 class PhaseDiagramCell:
-    """One cell of the 2-D grid of settings in which `fedsim phase` compares strategies.
-
-    It holds its position, the values of the two varied settings, and each strategy's update error. The error is
-    measured against the update that full participation would give.
-    """
+    """A cell's position, the values of the two varied settings, and each strategy's error."""
 
     column: int
     row: int
@@ -74,41 +64,25 @@ class PhaseDiagramCell:
 
     @cached_property
     def log_update_errors(self) -> dict[str, Vector]:
-        """The logarithm of each strategy's update error, per seed, in one cell of a grid of settings.
-
-        The error is measured against the server update that full participation would give.
-
-        Statistics use logarithms because the errors vary by orders of magnitude.
-        """
+        """Each strategy's logarithmic error for each seed, because errors vary by orders of magnitude."""
         return {
             label: np.log(np.maximum(errors.compute_mse_of_mean_update(self.rounds), MIN_ERROR))
             for label, errors in self.errors.items()
         }
 
     def compute_mean_update_error(self, label: str) -> ConfidenceInterval:
-        """Return the squared error of a strategy's server update in one cell of a grid of experimental settings.
-
-        The error is measured against the update that full client participation would give. The result is the geometric
-        mean over seeds, with its 95% confidence interval.
-        """
+        """Return the geometric mean of a strategy's error over the seeds, with its 95% confidence interval."""
         return _exponentiate_log_interval(compute_t_confidence_interval(self.log_update_errors[label]))
 
     @cached_property
     def strategies_by_update_error(self) -> list[str]:
-        """The labels of the strategies in one cell of a grid of settings, from lowest to highest update error.
-
-        The error is measured against the update that full participation would give. Strategies without results are left
-        out.
-        """
+        """The labels of the strategies that have results, from the lowest error to the highest."""
         means = {label: compute_t_confidence_interval(logs).mean for label, logs in self.log_update_errors.items()}
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
     def error_ratios_to_best_strategy(self) -> dict[str, ConfidenceInterval]:
-        """The ratio of each strategy's update error to that of the best strategy, paired over seeds.
-
-        The error is measured against the update that full participation would give.
-        """
+        """The ratio of each strategy's error to the lowest, paired by seed."""
         if not self.strategies_by_update_error:
             return {}
         best = self.log_update_errors[self.strategies_by_update_error[0]]
@@ -119,10 +93,7 @@ class PhaseDiagramCell:
 
     @property
     def winner(self) -> str | None:
-        """The best strategy in one cell of a grid of settings, or None if its lead is not statistically significant.
-
-        The best strategy is the one whose server update is closest to the update that full participation would give.
-        """
+        """The strategy with the lowest error, or None if its lead is not statistically significant."""
         clear = all(margin.low > 1 for margin in self.error_ratios_to_best_strategy.values())
         return self.strategies_by_update_error[0] if self.strategies_by_update_error and clear else None
 
