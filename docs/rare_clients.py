@@ -63,7 +63,8 @@ class Column:
             parts.append(f"{mean.mean:.1f}{_mark(paired, label)}" if mean.count else "–")
         accuracy = self.metrics["test_accuracy"]
         diverged = len(accuracy.values[label]) - accuracy.intervals[label].count
-        return " / ".join(parts) + f" ({diverged} diverged)" * bool(diverged)
+        text = " / ".join(parts)
+        return f"{text} ({diverged} diverged)" if diverged else text
 
 
 def read_columns(results: Mapping[str, Result], cards: Mapping[str, str]) -> list[Column]:

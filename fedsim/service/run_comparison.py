@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from shlex import quote
@@ -13,17 +13,19 @@ import numpy as np
 from fedsim.analysis.publish import FORMATS
 from fedsim.analysis.render.dashboard import downsample_metric_curve, render_curve, render_json, to_json_list
 from fedsim.analysis.results.confidence_bands import choose_band
-from fedsim.analysis.results.decisions import Decision, Paired
+from fedsim.analysis.results.decisions import INTERVALS, Decision, Paired
 from fedsim.analysis.results.grouped import Results, find_last
 from fedsim.analysis.results.main_table import TableOptions, build_table
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, is_fraction, list_axes, shorten_key
 from fedsim.analysis.results.x_axis import locate_rounds
 from fedsim.analysis.views.cells import format_interval
-from fedsim.analysis.views.comparison import build_differences_table, plot_metric, shows_differences
+from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.dashboard import AXES
 from fedsim.analysis.views.main_table import tabulate
+from fedsim.analysis.views.table import Table, build_final_values_caption, build_paired_table
 from fedsim.analysis.views.tuning import build_choices_table, list_preparations
+from fedsim.metrics.doubts import get_probed_rule
 from fedsim.metrics.metric import Reduction
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.service.trials import Trials
@@ -32,6 +34,10 @@ from fedsim.store.queries import finite_or_none
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
 MAX_SETTING_COLUMNS = 4
+_PAIRING = (
+    f"Mean over seeds with 95% confidence interval. The differences are paired by seed, and have {INTERVALS} "
+    "(Bonferroni's correction), which decide. p is from the paired t-test, and Holm's method adjusts it."
+)
 
 
 def read_results(store: Store, ids: Sequence[str]) -> Results:
@@ -90,14 +96,15 @@ def build_comparison_data(
         if run_set.define(metric).over_rounds != "final":
             results = replace(results, last=1)
         paired = results.compare(metric, how)
-        if shows_differences(results, metric):
+        # An estimate of the update's bias or variance that is not ranked gets no differences.
+        if results.is_tested(metric) or not (averaged or get_probed_rule(metric)):
             decisions = paired.decisions | _keep_baselines_setting(results).compare(metric, how).decisions
     table = []
     texts = []
     declaration = results.runs.catalog.define(metric)
     for label, value in paired.intervals.items():
         intervals = {"value": value}
-        row = {"label": label, "value": _serialize(value)}
+        row: dict[str, Any] = {"label": label, "value": _serialize(value)}
         if decision := decisions.get(label):
             intervals["difference"] = paired.differences[label]
             row["difference"] = _serialize(paired.differences[label], p_holm=paired.p_holm[label])
@@ -117,10 +124,37 @@ def build_comparison_data(
         "groups": bands,
         "table": table,
         "text": texts,
-        "differences": render_json(build_differences_table(results, metric, paired, decisions, percent)),
+        "differences": render_json(_tabulate_differences(results, metric, paired, decisions, percent)),
         **({"notes": chart.notes} if chart.notes else {}),
         **({"averaged": estimate} if averaged else {}),
     }
+
+
+def _tabulate_differences(
+    results: Results, metric: str, paired: Paired, decisions: Mapping[str, Decision], percent: bool
+) -> Table:
+    """Return the table of paired differences, with each mean's interval and each decision."""
+    subject = f"Final {results.get_title(metric)}"
+    if percent:
+        subject += " (%)"
+    if results.describe_averaging(metric):
+        subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
+    elif results.last > 1:
+        subject += f", {build_final_values_caption(results.last, results.last)}"
+    shown = ["seeds"]
+    if decisions:
+        shown += ["difference", "pairs", "p", "p (Holm)"]
+    plain = build_paired_table(_PAIRING, paired, results.titles, shown)
+    rows = []
+    for (name, _, *cells), (label, mean) in zip(plain.rows, paired.intervals.items(), strict=True):
+        verdict = ""
+        if decision := decisions.get(label):
+            cells[shown.index("difference")] = format_interval(decision.shown_interval, metric, percent)
+            verdict = decision.outcome
+            if decision.obstacles:
+                verdict += f" ({', '.join(decision.obstacles)})"
+        rows.append((name, format_interval(mean, metric, percent), *cells, verdict))
+    return Table(_PAIRING, ("Method", subject, *plain.header[2:], ""), tuple(rows))
 
 
 def _keep_baselines_setting(results: Results) -> Results:

@@ -197,7 +197,7 @@ def test_tables_explain_the_score_and_the_variance_of_local_training(tmp_path):
     found = compare(tmp_path, compare=["fedavg", "local"], tune={"budget": 2})
     answer, paper = build_answer(found), build_paper_table(found)
     for table in (answer, paper):
-        (note,) = (note for note in table.notes if note.startswith("Local: "))
+        note = " ".join(note for note in table.notes if note.startswith("Local: "))
         assert "own models" in note
         assert "variance" in note
     assert "Local" in paper.appendix.title

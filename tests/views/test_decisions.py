@@ -202,7 +202,8 @@ def check_target(study, setting, folder):
         mark = ""
         if rounds[name] is not None and rounds["base"] is not None and np.ptp(rounds[name] - rounds["base"]):
             low, high = stats.ttest_rel(rounds[name], rounds["base"]).confidence_interval(1 - 0.05 / (len(curves) - 1))
-            mark = "*" * bool(high < 0) + "▽" * bool(low > 0)
+            if high < 0 or low > 0:
+                mark = "*" if high < 0 else "▽"
         assert read_marks(table)[name] == mark
         if mark:
             loser = "base" if mark == "*" else name

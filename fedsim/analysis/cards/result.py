@@ -80,12 +80,10 @@ class PaperReproductionResult:
 
     @property
     def results(self) -> Settings:
-        """The runs of each setting."""
         return {setting: comparison._results for setting, comparison in self.comparisons.items()}
 
     @property
     def folder(self) -> Path:
-        """The folder of all results."""
         return self.comparison.folder if "" in self.comparisons else self.comparison.folder.parents[1]
 
     @cached_property
@@ -118,7 +116,6 @@ class PaperReproductionResult:
 
     @property
     def verdict_tables(self) -> list[Table]:
-        """The `verdicts` of each added method."""
         return [*build_verdict_tables(self.card, self.comparisons, self.verdicts)]
 
     @cached_property
@@ -156,7 +153,6 @@ class PaperReproductionResult:
 
     @property
     def claims_table(self) -> Table:
-        """A table of the paper's claims, each with its verdict and the measured difference."""
         rows = tuple(
             (
                 result.claim.says,

@@ -80,10 +80,7 @@ class ComparisonMetric:
 
 @dataclass(frozen=True)
 class TargetMetricValue:
-    """A metric value that runs should reach, such as 90% accuracy.
-
-    `chosen` is True if fedsim chose the value automatically, and False if the user gave it.
-    """
+    """A metric value that runs should reach, such as 90% accuracy. It is `chosen` if the user gave none."""
 
     metric: str
     value: float
@@ -280,12 +277,10 @@ class ComparisonStatistics:
 
     @cached_property
     def target(self) -> TargetMetricValue | None:
-        """The metric value, such as 90% accuracy, for which the comparison reports the rounds needed to reach it.
+        """The value whose rounds the comparison reports: the user's target, or else one that fedsim chooses, or None.
 
-        This is the user's target if there is one, and otherwise it is chosen automatically. The automatic target lies
-        95% of the way from the metric's initial value to the best strategy's final value, averaged over seeds. If a run
-        already meets that target before training, the next metric is tried. The result is None if no metric gives a
-        usable target.
+        That lies 95% of the way from the initial value to the best final mean, in the first metric where no run meets
+        it before training.
         """
         if self.requested_target is not None:
             return self.requested_target

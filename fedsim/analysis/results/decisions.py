@@ -63,9 +63,6 @@ class Decision:
         """An interval that decides nothing has no ends, so that it does not look decided."""
         return replace(self.interval, low=nan, high=nan) if self.obstacles else self.interval
 
-    def __str__(self) -> str:
-        return f"{self.outcome} ({', '.join(self.obstacles)})" if self.obstacles else self.outcome
-
     def as_json(self) -> dict[str, Any]:
         interval = {name: getattr(self.interval, name) for name in ("mean", "low", "high")}
         return {"outcome": self.outcome, **interval, "limits": sorted(self.limits)}

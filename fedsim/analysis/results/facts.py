@@ -80,8 +80,8 @@ def _unequal_rates(results: Results, label: str, metric: str) -> Iterator[str]:
 
 
 def _marked_probe(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if get_probed_rule(metric) else ():
-        if reason := results.runs.find_doubts(metric).get(run.row.run):
+    for run in results.drawn[label].values():
+        if get_probed_rule(metric) and (reason := results.runs.find_doubts(metric).get(run.row.run)):
             yield f"the probe's bias and variance are unreliable and not ranked: {reason}"
 
 
@@ -179,14 +179,16 @@ def _same_days(results: Results, label: str, metric: str) -> Iterator[str]:
 
 
 def _own_pace(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if metric == GENERAL and len(results.groups) > 1 else ():
+    if metric != GENERAL or len(results.groups) < 2:
+        return
+    for run in results.drawn[label].values():
         if run.get_summary_section(TIME_AXIS).get("pace") == "ready":
             yield "under `pace: ready`, each method keeps its own pace on the log, and may meet different clients"
 
 
 def _simulated_time(results: Results, label: str, metric: str) -> Iterator[str]:
-    for run in results.drawn[label].values() if metric == TIME_AXIS else ():
-        if reason := results.runs.find_doubts(metric).get(run.row.run):
+    for run in results.drawn[label].values():
+        if metric == TIME_AXIS and (reason := results.runs.find_doubts(metric).get(run.row.run)):
             yield f"the simulated time is unreliable: {reason}"
 
 
@@ -365,9 +367,13 @@ def rank_notes(settings: Settings, metric: str) -> tuple[list[str], list[str]]:
 def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:
     """Return each caveat once, after the methods and settings that it concerns unless these are all."""
     notes = _word_caveats(settings, CAVEATS, metrics)
-    if ERROR_RATIO in metrics and (probed := [*_count_probed_rounds(settings)]):
-        notes.insert(0, f"Update error: {describe_update_error(probed)}.")
-    return (*notes, *(_describe_study(settings) if GENERAL in metrics else ()))
+    if ERROR_RATIO in metrics:
+        groups = (results.read_curves(ERROR_RATIO, label) for results in settings.values() for label in results.groups)
+        if probed := [len(rounds) for curves in groups for rounds, _ in curves.values()]:
+            notes.insert(0, f"Update error: {describe_update_error(probed)}.")
+    if GENERAL in metrics:
+        notes += _describe_study(settings)
+    return tuple(notes)
 
 
 def _word_caveats(settings: Settings, caveats: Iterable[Caveat], metrics: Iterable[str]) -> list[str]:
@@ -385,12 +391,6 @@ def _word_caveats(settings: Settings, caveats: Iterable[Caveat], metrics: Iterab
     for who, (first, *more) in by_subject.items():
         notes.append(" ".join([f"{who}: {first}.", *map(_as_sentence, more)]))
     return notes
-
-
-def _count_probed_rounds(settings: Settings) -> Iterator[int]:
-    for results in settings.values():
-        for label in results.groups:
-            yield from (len(rounds) for rounds, _ in results.read_curves(ERROR_RATIO, label).values())
 
 
 def _as_sentence(text: str) -> str:

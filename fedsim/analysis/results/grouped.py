@@ -197,7 +197,6 @@ class Results:
         return AVERAGED if metric == SAMPLING_VARIANCE and self._has_estimate else ""
 
     def get_curve_title(self, metric: str) -> str:
-        """Return the title of a metric's plot."""
         return ", ".join(filter(None, (self.get_title(metric), self.describe_averaging(metric))))
 
     def read_curves(self, metric: str, label: str, *, drawn: bool = False) -> dict[int, Series]:
@@ -224,7 +223,6 @@ class Results:
         return {seed: float(values.mean()) for seed, values in late.items() if len(values)}
 
     def compare(self, metric: str, how: Reduction | None = None) -> Paired:
-        """Return the groups' means, and their differences to the baseline with the decisions."""
         values = {label: self.read_values(metric, label, how) for label in self.groups}
         declaration = self.runs.define(metric)
         return self.pair(metric, values, declaration.better, is_final=(how or declaration.over_rounds) == "final")
@@ -289,7 +287,6 @@ class Results:
 
     @cached_property
     def summaries(self) -> Summaries:
-        """The summaries of the drawn runs, by label."""
         return {label: [run.row.summary for run in runs.values()] for label, runs in self.drawn.items()}
 
     def read_client_scores(self) -> dict[str, list[ClientScores]]:

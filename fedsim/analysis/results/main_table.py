@@ -89,7 +89,6 @@ class TableOptions:
             raise ScenarioError("--target: counts rounds, so --at and --last do not apply; remove them")
 
     def is_bold(self, cell: Cell) -> bool:
-        """Return whether a cell's mean is printed in bold."""
         return cell.is_unbeaten if self.bold == "unbeaten" else bool(self.bold and cell.is_best)
 
 
@@ -165,7 +164,6 @@ class MainTable:
 
     @property
     def measures(self) -> list[Measure]:
-        """The distinct measures of the columns."""
         return list(dict.fromkeys(column.measure for column in self.columns))
 
     @property
@@ -182,12 +180,7 @@ class MainTable:
 
 
 def build_table(runs: RunSet, options: TableOptions) -> MainTable:
-    """Compute a table.
-
-    Raises
-    ------
-    ScenarioError : a key or metric is unknown, or a cell would average runs that differ in more than the seed.
-    """
+    """Compute a table. Raise ScenarioError if a key or metric is unknown, or a cell would mix different settings."""
     row_keys, column_keys = _choose_keys(runs, options)
     keys = [*row_keys, *column_keys]
     split = len(row_keys)

@@ -26,9 +26,7 @@ from fedsim.analysis.results.x_axis import (
 from fedsim.analysis.views.chart import Chart, MetricSubplot
 from fedsim.analysis.views.table import Table, build_paired_table
 from fedsim.metrics.catalog import MetricCatalog
-from fedsim.metrics.registry import (
-    describe_if_higher_or_lower_is_better,
-)
+from fedsim.metrics.registry import describe_if_higher_or_lower_is_better
 
 CURVE_POINTS = 101
 """The number of positions at which a curve is drawn."""
@@ -64,7 +62,6 @@ class TrainingBudgetCurves:
 
     @property
     def max_budget_reached_by_all_runs(self) -> float:
-        """The largest simulated time, or number of client updates, that all runs have reached."""
         return min(float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values())
 
     def build_mean_curves_plot(self, target: float | None = None, band: str = "ci") -> MetricSubplot:
@@ -161,7 +158,7 @@ def plot_against_bytes_sent(panel: MetricSubplot, results: Results) -> MetricSub
             curve, rounds=locate_rounds(results.runs, results.drawn[label].values(), axes, curve.rounds)
         )
     last = [float(curve.rounds[-1]) for curve in curves.values()]
-    if len(last) < 2 or not all(total > 0 for total in last) or max(last) <= SIMILAR_BYTES_RATIO * min(last):
+    if len(last) < 2 or np.isnan(last).any() or min(last) <= 0 or max(last) <= SIMILAR_BYTES_RATIO * min(last):
         return None
     return replace(panel, title=f"{panel.title} over bytes", curves=curves, x_axis=BYTES_UP)
 

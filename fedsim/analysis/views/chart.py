@@ -60,12 +60,10 @@ class MetricSubplot:
 
     @property
     def x_label(self) -> str:
-        """The title of the x axis."""
         return self.catalog.get_title(self.x_axis) if self.x.label is None else self.x.label
 
     @property
     def unit(self) -> str:
-        """The unit to print on the y axis, or an empty string if the plotted metric has no unit."""
         return "%" if self.in_percent else format_unit(self.metric, self.catalog.define(self.metric))
 
     @property

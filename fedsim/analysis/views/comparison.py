@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
-from fedsim.analysis.results.decisions import INTERVALS, UNBEATEN, Decision, Paired
+from fedsim.analysis.results.decisions import INTERVALS, UNBEATEN, Paired
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import (
     ANSWER_COLUMNS,
@@ -26,7 +26,7 @@ from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, compute_
 from fedsim.analysis.results.run_set import note_training_examples
 from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
-from fedsim.analysis.views.cells import CellText, format_difference_with_interval, format_interval
+from fedsim.analysis.views.cells import CellText, format_difference_with_interval
 from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot
 from fedsim.analysis.views.clients import build_client_panels, build_client_tables
 from fedsim.analysis.views.table import (
@@ -42,7 +42,6 @@ from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
 from fedsim.analysis.views.verdict import state_verdict
 from fedsim.core.wording import count_noun
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
-from fedsim.metrics.doubts import get_probed_rule
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import format_unit
 from fedsim.metrics.validity import NOT_MEASURED
@@ -53,10 +52,6 @@ if TYPE_CHECKING:
 
     from fedsim.analysis.results.compared import ComparisonMetric, ComparisonStatistics
 
-_PAIRING = (
-    f"Mean over seeds with 95% confidence interval. The differences are paired by seed, and have {INTERVALS} "
-    "(Bonferroni's correction), which decide. p is from the paired t-test, and Holm's method adjusts it."
-)
 _CHOSEN_TARGET = "No target was set, so fedsim chose one: 95% of the best method's improvement."
 _UNRELIABLE_VARIANCE = "variance (unreliable)"
 _ESSENTIAL_COLUMNS = ("attack success", "epsilon", "tuning margin")
@@ -376,28 +371,3 @@ def arrange_panels(
             panels.insert(2, ForestPlot(f"{plots[0].title}: paired difference to {paired.baseline}", rows, legend))
     panels = add_time_and_update_count_plots(panels, budget_metric, results, band)
     return [*panels, *build_client_panels(results, band)]
-
-
-def shows_differences(results: Results, metric: str) -> bool:
-    """Return False for an estimate of the update's bias or variance that is not ranked."""
-    return results.is_tested(metric) or not (results.describe_averaging(metric) or get_probed_rule(metric))
-
-
-def build_differences_table(
-    results: Results, metric: str, paired: Paired, decisions: Mapping[str, Decision], percent: bool
-) -> Table:
-    """Return the dashboard's paired differences, in which each mean is written with its interval."""
-    subject = f"Final {results.get_title(metric)}"
-    if percent:
-        subject += " (%)"
-    if results.describe_averaging(metric):
-        subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
-    elif results.last > 1:
-        subject += f", {build_final_values_caption(results.last, results.last)}"
-    shown = ["seeds"]
-    if decisions:
-        shown += ["difference", "pairs", "p", "p (Holm)"]
-    write = partial(format_interval, metric=metric, percent=percent)
-    table = build_paired_table(_PAIRING, paired, results.titles, shown, write=write, decisions=decisions)
-    table = replace(table, header=("Method", subject, *table.header[2:]))
-    return add_columns(table, {"": [str(decisions.get(label, "")) for label in paired.values]})

@@ -117,7 +117,8 @@ def _list_statistics(table: MainTable, *, with_marks: bool) -> Iterator[tuple[tu
         if table.options.rank and index + 1 == table.rank_position:
             yield (*[""] * len(table.column_keys), "rank", "mean"), table.mean_ranks
     # They come last, where they move no other column.
-    yield from marks.items() if with_marks else ()
+    if with_marks:
+        yield from marks.items()
 
 
 def to_frame(table: MainTable, *, with_marks: bool = False) -> pd.DataFrame:

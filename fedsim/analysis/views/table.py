@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from math import ceil, isfinite
@@ -10,7 +10,7 @@ from operator import itemgetter
 from textwrap import wrap
 from typing import Any
 
-from fedsim.analysis.results.decisions import Decision, Paired
+from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.digits import choose_digits, format_number
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval
 from fedsim.analysis.views.cells import CellText, TableContent, format_difference_with_interval
@@ -85,29 +85,23 @@ def build_paired_table(
     shown: Collection[str],
     metric: Metric | str = "",
     seeds: int = 0,
-    write: Callable[[ConfidenceInterval], str] | None = None,
-    decisions: Mapping[str, Decision] | None = None,
 ) -> Table:
     """Tabulate each method's mean, with those of the columns seeds, difference, pairs, p and p (Holm) that are `shown`.
 
-    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0. `write` replaces the usual
-    text of means and differences. With `decisions`, the differences have their simultaneous intervals.
+    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0.
     """
     keys = [key for key in ("seeds", "difference", "pairs", "p", "p (Holm)") if key in shown]
     rows = []
     for label, mean in paired.intervals.items():
         cells = {"seeds": f"{mean.count}/{seeds}" if seeds else str(mean.count), "difference": "baseline"}
         if difference := paired.differences.get(label):
-            if decisions:
-                difference = decisions[label].shown_interval
-            cells["difference"] = write(difference) if write else format_difference_with_interval(difference, metric)
+            cells["difference"] = format_difference_with_interval(difference, metric)
             cells["pairs"] = str(difference.count)
             cells["p"] = "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
             cells["p (Holm)"] = format_number(paired.p_holm[label], ".2g")
-        text = write(mean) if write else format_mean_with_interval(mean, metric)
+        text = format_mean_with_interval(mean, metric)
         rows.append((names.get(label, label), text, *(cells.get(key, "") for key in keys)))
-    level = paired.simultaneous_level if decisions else paired.level
-    versus = name_difference(names.get(paired.baseline, paired.baseline), level)
+    versus = name_difference(names.get(paired.baseline, paired.baseline), paired.level)
     return Table(title, ("", MEAN_HEADING, *(versus if key == "difference" else key for key in keys)), tuple(rows))
 
 
