@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.core.contracts import EnvironmentInfo, Ids, Vector
 
@@ -26,7 +27,7 @@ class ClientLabels:
 
     kind: Literal["classes", "labels", "numbers"]
     names: tuple[str, ...]
-    counts: Ids
+    counts: npt.NDArray[Any]
     totals: Ids
     means: Vector | None = None
 
@@ -35,7 +36,9 @@ class ClientLabels:
         """Return the labels for `ClientData.label_counts`, or None if these have no columns."""
         if not counts.shape[1]:
             return None
-        return cls("classes", names or tuple(map(str, range(counts.shape[1]))), counts, counts.sum(axis=1))
+        if names is None or len(names) != counts.shape[1]:
+            names = tuple(map(str, range(counts.shape[1])))
+        return cls("classes", names, counts, counts.sum(axis=1))
 
     @property
     def shares(self) -> Vector:

@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.core import ClientData, TargetSpec
 from fedsim.core.client_labels import ClientLabels, DataEnvironment
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data.client_naming import get_client_names
 from fedsim.data.partitioned import Partitioned
 
@@ -53,67 +54,65 @@ def describe_clients(
 
 
 def read_client_labels(data: ClientData, clients: Ids | None = None) -> ClientLabels | None:
-    """Return the labels of all clients or of `clients`. Text, masks and other arrays have none, and give None."""
+    """Return the labels of all clients or of `clients`. Sequences of tokens and masks have none, and give None."""
     targets = TargetSpec.from_data(data)
     if targets.kind == "labels":
-        values = getattr(data, "values", None)
+        values = data.values if isinstance(data, Partitioned) else None
         names = None if values is None else tuple(map(str, values))
         return ClientLabels.of_classes(np.asarray(data.label_counts(clients)), names)
-    if not isinstance(data, Partitioned) or targets.pixel_axes:
+    if not isinstance(data, Partitioned) or targets.pixel_axes or not targets.size:
         return None
-    if targets.is_regression:
+    may_have_label_columns = targets.size > 1 and len(targets.shape) == 1 and targets.num_classes <= 2
+    labels = _count_columns(data) if may_have_label_columns else None
+    if labels is None and targets.is_regression:
         labels = _count_ranges(data)
-    elif targets.num_classes <= 2 and len(targets.shape) == 1:
-        labels = _count_several_labels(data)
-    else:
-        return None
-    if clients is None:
+    if labels is None or clients is None:
         return labels
     means = None if labels.means is None else labels.means[clients]
     return ClientLabels(labels.kind, labels.names, labels.counts[clients], labels.totals[clients], means)
 
 
-def _count_several_labels(data: Partitioned) -> ClientLabels:
-    (width,) = data.target_shape
-    rows, columns = np.nonzero((np.asarray(data.y) == 1)[data.order])
+def _count_columns(data: Partitioned) -> ClientLabels | None:
+    """Read a column for each label, or for the probability of each class. Return None for other numbers."""
+    y = np.asarray(data.y)[data.order]
+    y = np.where(y == IGNORE_INDEX, 0, y)
+    if not ((y >= 0) & (y <= 1)).all():
+        return None
+    has_one_class = np.allclose(y.sum(axis=1), 1, atol=1e-3)
+    if not has_one_class and (y % 1).any():
+        return None
+    has_examples = data.num_examples > 0
+    counts = np.zeros((data.num_clients, y.shape[1]))
+    counts[has_examples] = np.add.reduceat(y, data.offsets[:-1][has_examples], dtype=np.float64)
     named = getattr(data, "label", None)
-    names = named if isinstance(named, tuple) and len(named) == width else tuple(map(str, range(width)))
-    return ClientLabels("labels", names, _count(data, _list_owners(data)[rows], columns, width), data.num_examples)
+    names = named if isinstance(named, tuple) and len(named) == y.shape[1] else tuple(map(str, range(y.shape[1])))
+    return ClientLabels("classes" if has_one_class else "labels", names, counts, data.num_examples)
 
 
-def _count_ranges(data: Partitioned) -> ClientLabels:
+def _count_ranges(data: Partitioned) -> ClientLabels | None:
     """Cut the targets at their deciles. An example with several targets counts with their mean."""
     values = np.asarray(data.y).reshape(len(data.y), -1).mean(axis=1, dtype=np.float64)[data.order]
     is_known = np.isfinite(values)
-    owners = _list_owners(data)[is_known]
+    owners = np.repeat(np.arange(data.num_clients), data.num_examples)[is_known]
     values = values[is_known]
+    if not len(values) or not np.ptp(values):
+        return None
     cuts = _choose_cuts(values)
-    counts = _count(data, owners, cuts.searchsorted(values), len(cuts) + 1)
+    width = len(cuts) + 1
+    cells = owners * width + cuts.searchsorted(values)
+    counts = np.bincount(cells, minlength=data.num_clients * width).reshape(-1, width)
     totals = counts.sum(axis=1)
     means = np.bincount(owners, values, data.num_clients) / np.maximum(totals, 1)
     return ClientLabels("numbers", _name_ranges(cuts), counts, totals, means)
 
 
 def _choose_cuts(values: Vector) -> Vector:
-    """Return the upper ends of all ranges but the last. No range is empty."""
-    if not len(values):
-        return values
-    cuts = np.unique(np.quantile(values, np.arange(1, _NUM_RANGES) / _NUM_RANGES, method="lower"))
-    below: Vector = cuts[cuts < values.max()]
-    return below
+    """Return the upper ends of all ranges but the last. No range is empty, and there are at least two."""
+    cuts = np.quantile(values, np.arange(1, _NUM_RANGES) / _NUM_RANGES, method="lower")
+    return np.unique(cuts.clip(max=values[values < values.max()].max()))
 
 
 def _name_ranges(cuts: Vector) -> tuple[str, ...]:
-    if not len(cuts):
-        return ("all targets",)
     digits = next((count for count in range(3, 9) if len({f"{cut:.{count}g}" for cut in cuts}) == len(cuts)), 9)
     ends = [np.format_float_positional(cut, digits, fractional=False, trim="-") for cut in cuts]
     return (f"up to {ends[0]}", *(f"{low} to {high}" for low, high in pairwise(ends)), f"above {ends[-1]}")
-
-
-def _list_owners(data: Partitioned) -> Ids:
-    return np.repeat(np.arange(data.num_clients), data.num_examples)
-
-
-def _count(data: Partitioned, owners: Ids, columns: Ids, width: int) -> Ids:
-    return np.bincount(owners * width + columns, minlength=data.num_clients * width).reshape(-1, width)

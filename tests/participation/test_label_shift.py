@@ -1,6 +1,7 @@
 """The label shift of runs and of `fedsim participation`, against plain calculations."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +12,8 @@ import fedsim
 from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core.client_labels import ClientLabels
+from fedsim.data import Partitioned
+from fedsim.data.client_labels import read_client_labels
 from fedsim.engine.experiment import build_experiment
 from fedsim.participation import label_shift
 from fedsim.participation.label_shift import ShiftMeter
@@ -91,6 +94,24 @@ def test_a_regression_counts_tenths_and_several_labels_their_mix(label):
     numbers = report(scenario)
     assert [numbers["value"], run.summary["label_shift"]["value"]] == pytest.approx([expected] * 2, abs=1e-8)
     assert label == "pulse" or [one["name"] for one in numbers["shares"]] == label
+
+
+@pytest.mark.parametrize(
+    ("y", "kind", "shares"),
+    [
+        ([[1, 0], [0, 1], [0, 1]], "classes", [[1, 0], [0, 0], [0, 1]]),
+        ([[0.25, 0.75], [0.0, 1.0], [0.5, 0.5]], "classes", [[0.25, 0.75], [0, 0], [0.25, 0.75]]),
+        ([[1.0, 1.0], [0.0, 1.0], [0.0, 0.0]], "labels", [[1, 1], [0, 0], [0, 0.5]]),
+        ([[1, -100], [1, 1], [-100, 1]], "labels", [[1, 0], [0, 0], [0.5, 1]]),
+        ([[4.0, 4.0], [0.0, 0.5], [3.0, 5.0]], "numbers", [[0, 1], [0, 0], [0.5, 0.5]]),
+    ],
+)
+def test_columns_of_targets_are_read_by_their_values(y, kind, shares):
+    y = np.array(y)
+    data = Partitioned(np.zeros((3, 1)), y, np.arange(3), np.array([0, 1, 1, 3]), 2 * (y.dtype.kind == "i"), None)
+    labels = read_client_labels(data)
+    assert (labels.kind, labels.shares.tolist()) == (kind, shares)
+    assert read_client_labels(replace(data, y=np.ones(3), num_classes=0)) is None
 
 
 def test_a_resumed_run_and_a_branch_count_all_rounds():

@@ -41,7 +41,7 @@ def save_users():
     users = np.repeat(np.arange(12), 40)
     codes = np.concatenate([generator.choice(3, 40, p=generator.dirichlet([1] * 3)) for _ in range(12)])
     frame = pd.DataFrame({"user": users, "x": generator.normal(size=480), "activity": ACTIVITIES[codes]})
-    frame = frame.assign(pulse=generator.normal(size=12)[users] + frame.x, moves=codes % 2, rests=1 * (codes != 1))
+    frame = frame.assign(pulse=generator.normal(size=12)[users] + frame.x, moves=codes % 2, rests=1 * (codes > 0))
     frame.assign(code=codes).to_csv("users.csv", index=False)
     return {"dataset": "table", "path": "users.csv", "client": "user", "features": ["x"]}
 

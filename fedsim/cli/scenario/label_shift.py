@@ -75,8 +75,8 @@ def show_label_shift(
     if sample is not None:
         limits.append(f"Only {len(sample):,} of the clients are counted, which can make these values too large.")
     # The picture of the available clients is still useful, but its shift is not that of training.
-    if (reason := _find_unknown_choice(scenario)) is not None:
-        typer.echo(f"\nThe label shift depends on training, because {reason}. A run's summary.json has it.")
+    if _selects_by_training(scenario):
+        typer.echo("\nThe label shift depends on whom the server selects during training. A run's summary.json has it.")
         return {}, {"labels": chart_label_shift(shift, "among the available clients")}
     median, high = np.quantile(shift.by_chance, [0.5, 0.95]).tolist()
     numbers = {
@@ -96,10 +96,9 @@ def show_label_shift(
     return {"label_shift": numbers}, {"labels": chart_label_shift(shift)}
 
 
-def _find_unknown_choice(scenario: Scenario) -> str | None:
-    if (selector := get_adaptive_selector(scenario.effective_participation)) is not None:
-        return f"{selector.how} selects the clients"
-    return None if get_clients_per_cluster(scenario.strategy) is None else "each cluster selects its clients"
+def _selects_by_training(scenario: Scenario) -> bool:
+    is_adaptive = get_adaptive_selector(scenario.effective_participation) is not None
+    return is_adaptive or get_clients_per_cluster(scenario.strategy) is not None
 
 
 def _answer(shift: LabelShift, median: float, high: float) -> str:

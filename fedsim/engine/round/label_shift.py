@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -13,8 +14,12 @@ from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.summary_types import Summary
 from fedsim.participation.label_shift import add_round, compute_shift
 
-MAX_COUNTS = 20_000_000
-"""The most pairs of a client and a class that are counted."""
+MAX_VALUES = 20_000_000
+"""The most targets, and the most pairs of a client and a class, that a run counts."""
+
+
+def _count_values(data: Partitioned) -> int:
+    return max(len(data.order) * prod(data.target_shape), data.num_clients * data.num_classes)
 
 
 class ReportLabelShift(RoundFeature):
@@ -25,8 +30,7 @@ class ReportLabelShift(RoundFeature):
         self._data = loop.experiment.data
         self._weights = loop.experiment.population.weights
         # Data that are generated on demand would have to create all their examples.
-        is_in_memory = isinstance(self._data, Partitioned)
-        self._is_cheap = is_in_memory and self._data.num_clients * self._data.num_classes <= MAX_COUNTS
+        self._is_cheap = isinstance(self._data, Partitioned) and _count_values(self._data) <= MAX_VALUES
 
     def restore(self, state: RunState[Any]) -> None:
         if state.plain_weights is not None:
