@@ -28,8 +28,7 @@ class ClassScores:
     Attributes
     ----------
     correct, predicted, test_examples : the counts on the test set. With clusters, they are means over the clients.
-    data_share : the share of the training examples that have the class.
-    training_share : the same, if each client counts with its influence on the model.
+    data_share, training_share : the two mixes of labels in `fedsim.participation.label_shift`.
     """
 
     names: list[Any]
@@ -53,7 +52,7 @@ class ClassScores:
     def to_section(self) -> dict[str, Any]:
         """Return the summary's section, without the shares that are unknown."""
         arrays = {key: getattr(self, key) for key in _ARRAYS}
-        known = {key: array.round(12).tolist() for key, array in arrays.items() if np.isfinite(array).all()}
+        known = {key: array.round(9).tolist() for key, array in arrays.items() if np.isfinite(array).all()}
         is_missed = (self.predicted == 0) & (self.test_examples > 0)
         return {"names": self.names, **known, NEVER_PREDICTED: [self.names[k] for k in np.flatnonzero(is_missed)]}
 

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 import pytest
 import yaml
 from markdown.extensions.toc import slugify
@@ -22,6 +21,7 @@ from fedsim.compat.tables import RENAMED
 from fedsim.metrics import measured, registry
 from fedsim.scenario import from_dict
 from fedsim.scenario.config_types import get_values_allowed_by_annotation
+from tests.task.imbalanced import make_payments
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -186,17 +186,12 @@ def test_loss_and_metric_examples_learn(tmp_path: Path, monkeypatch: pytest.Monk
     write_table, plugin = read_code_blocks(page, "python")
     exec(write_table, {})
     Path("quantile.py").write_text(plugin)
-    Path("poem.txt").write_text("the rain in spain stays mainly in the plain. " * 60)
-    rng = np.random.default_rng(3)
-    x = rng.standard_normal((300, 6))
-    np.savez("labels.npz", x=x, y=(x @ rng.standard_normal((6, 4)) > 0).astype(int))
+    make_payments().drop(columns="site").rename(columns={"label": "outcome"}).to_csv("payments.csv", index=False)
     final = {}
     for text in read_code_blocks(page, "yml"):
         scenario = yaml.safe_load(text) | {"folder": str(tmp_path)}
-        short = {"rounds": 2} if scenario["name"] == "poem" else {}
-        final[scenario["name"]] = fedsim.run(scenario | short, out=tmp_path / scenario["name"]).final
+        final[scenario["name"]] = fedsim.run(scenario, out=tmp_path / scenario["name"]).final
     assert final["diabetes"]["test_r2"] > 0.3
-    assert final["labels"]["test_f1"] > 0.5
-    assert final["poem"]["test_perplexity"] < 16
+    assert final["fraud"]["test_recall"] > 0.7
     assert final["quantile"]["test_coverage"] > 0.7
     assert {"test_mae", "test_r2_score"} <= final["quantile"].keys()

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import numpy as np
-import pandas as pd
 import pytest
 import torch
 from sklearn.metrics import precision_recall_fscore_support
@@ -130,14 +129,14 @@ def test_a_class_of_absent_clients_is_named_and_drawn_first_without_a_further_pa
     passes = []
     run_batches = Evaluator._run_test_batches
     monkeypatch.setattr(Evaluator, "_run_test_batches", lambda *given: passes.append(1) or run_batches(*given))
-    rows, scenario = describe_absent_runners(tmp_path, rounds=12)
+    rows, scenario = describe_absent_runners(tmp_path, rounds=12, strategy={"name": "fedavg", "weights": "examples"})
     run = fedsim.run(scenario, out=tmp_path / "run")
     assert len(passes) == len(run.rounds.query("metric == 'test_loss'"))
     classes = fedsim.open_run(run.folder).classes
     assert classes.test_examples.to_dict() == rows.label.value_counts().to_dict()
     assert classes.data_share.to_dict() == pytest.approx(rows.label.value_counts(normalize=True).to_dict())
-    shares = pd.crosstab(rows.site, rows.label, normalize="index")
-    np.testing.assert_allclose(classes.training_share, run.clients.influence @ shares)
+    present = rows[rows.site < 3].label.value_counts(normalize=True)
+    assert classes.training_share.to_dict() == pytest.approx({"running": 0, **present})
     assert classes.recall["running"] == classes.training_share["running"] == 0
     assert np.isnan(classes.precision["running"])
     assert run.summary["classes"]["never_predicted"] == ["running"]

@@ -28,8 +28,6 @@ def _read_shares(scores: ClassScores) -> tuple[Vector, str]:
     """Return the best known measure of how much training saw of each class, and its name."""
     if np.isfinite(scores.training_share).all():
         return scores.training_share, "share in training"
-    if np.isfinite(scores.data_share).all():
-        return scores.data_share, "share of the training data"
     return scores.test_examples / max(1.0, scores.test_examples.sum()), "share of the test set"
 
 
@@ -70,14 +68,15 @@ def _collect(results: Results) -> _Recalls | None:
         label: {seed: scores for seed, run in runs.items() if (scores := ClassScores.read(run.row.summary))}
         for label, runs in results.drawn.items()
     }
-    # A method that corrects for absence evens out the shares, so the baseline's order all methods.
+    # A method may select other clients, so the baseline's shares order all methods.
     reference = next((label for label in (results.baseline, *found) if found.get(label)), None)
     if reference is None:
         return None
     first = next(iter(found[reference].values()))
     seeds = {seed: _read_shares(scores) for seed, scores in found[reference].items() if scores.names == first.names}
     meaning = _read_shares(first)[1]
-    if len(found) > 1:
+    others = ((seed, scores) for own in found.values() for seed, scores in own.items() if seed in seeds)
+    if not all(np.array_equal(_read_shares(scores)[0], seeds[seed][0]) for seed, scores in others):
         meaning += f" with {results.methods[reference].name}"
     missing = np.full(len(first.names), np.nan)
     by_label = {}

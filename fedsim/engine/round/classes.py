@@ -20,19 +20,16 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.positive_class import has_two_classes, list_one_sided_metrics
 from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
-from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.metrics.class_scores import CLASSES, MACRO, POSITIVES, ClassScores
 from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.metrics.validity import is_undefined
+from fedsim.participation.label_shift import compute_shift
 from fedsim.task.metrics.average_precision import AveragePrecision
 from fedsim.task.metrics.f1 import F1
 from fedsim.task.metrics.f1_binary import F1Binary
 from fedsim.task.metrics.f1_macro import F1Macro
 from fedsim.task.metrics.precision import Precision
 from fedsim.task.metrics.rates import RateMetric
-
-_MAX_COUNTS = 1 << 24
-"""The shares need a count for each client and class."""
 
 
 @dataclass
@@ -76,37 +73,22 @@ class ReportClasses(RoundFeature):
         if counts is not None and not experiment.is_global_model_untrained:
             correct, predicted, actual = np.reshape(counts, (3, -1))
             names = list_classes(experiment.data)
-            scores = ClassScores(names, correct, predicted, actual, *self._compute_shares(len(names)))
+            scores = ClassScores(names, correct, predicted, actual, *self._read_shares(len(names)))
             summary[CLASSES] = scores.to_section()
             if has_two_classes(experiment.data):
                 summary[CLASSES] = {**summary[CLASSES], "positive": names[1]}
         return summary
 
-    def _compute_shares(self, count: int) -> tuple[Vector, Vector]:
+    def _read_shares(self, count: int) -> tuple[Vector, Vector]:
         """Return each class's share in the data, and in training."""
-        data = self.loop.experiment.data
-        unknown = np.full(count, np.nan)
-        # Generated data would have to create every example.
-        can_count = isinstance(data, Partitioned) and data.num_clients * count <= _MAX_COUNTS
-        labels = read_client_labels(data) if can_count else None
-        if labels is None:
-            return unknown, unknown
-        training = self.loop.experiment.population.training_clients
-        in_data = labels.counts[training].sum(axis=0) / max(1, labels.totals[training].sum())
-        influence = self._read_influence()
-        # A rule that does not reveal its weights records zeros.
-        if influence is None or not influence.sum() > 0:
-            return in_data, unknown
-        return in_data, np.einsum("i,ij->j", influence / influence.sum(), labels.shares)
-
-    def _read_influence(self) -> Vector | None:
-        from fedsim.engine.gossip.bias import ReportBias
-
-        if isinstance(self.loop, ServerLoop):
-            return self.loop.progress.totals.effective_weights
-        vectors = (feature.describe_clients() for feature in self.loop.features if isinstance(feature, ReportBias))
-        influence: Vector | None = next(vectors, {}).get("effective_weight")
-        return influence
+        experiment = self.loop.experiment
+        plain_weights = self.loop.state.plain_weights
+        shift = None
+        if plain_weights is not None and (labels := read_client_labels(experiment.data)) is not None:
+            shift = compute_shift(labels, experiment.population.weights, plain_weights)
+        if shift is None:
+            return np.full(count, nan), np.full(count, nan)
+        return shift.data, shift.training
 
 
 def _define_metrics(experiment: Experiment) -> dict[str, str]:

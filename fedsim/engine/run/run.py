@@ -161,8 +161,8 @@ class Run:
     def classes(self) -> pd.DataFrame:
         """One row for each class by name, with the final model's `test_examples`, `recall` and `precision`.
 
-        `data_share` is the class's share of the training examples, and `training_share` weights each client by its
-        influence on the model. An undefined value is NaN. Several binary labels have one row each. The frame is empty
+        `data_share` is the class's share if all clients reply, and `training_share` its share among those that did, as
+        in the label shift. An undefined value is NaN. Several binary labels have one row each. The frame is empty
         for other tasks, if the global model is untrained, and if the run ended before release 0.12.
         """
         from fedsim.analysis.class_frame import build_class_frame
