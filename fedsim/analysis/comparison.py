@@ -8,7 +8,7 @@ from html import escape
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import COLUMNS, load_runs
-from fedsim.analysis.render.text import render_text
+from fedsim.analysis.render.text import render_text, wrap_line
 
 # Pickles of earlier releases look for the parts of a comparison here.
 from fedsim.analysis.results.compared import (  # noqa: F401
@@ -24,6 +24,7 @@ from fedsim.analysis.results.target_costs import TargetCosts
 from fedsim.analysis.views.budgets import TrainingBudgetCurves, build_budget_curves
 from fedsim.analysis.views.chart import Chart, name_methods
 from fedsim.analysis.views.comparison import build_answer, build_comparison_panels, build_details, select_main_panels
+from fedsim.analysis.views.label_shift import describe_label_shift
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.passwords import hide_nested_passwords
@@ -109,7 +110,11 @@ class Comparison(ComparisonStatistics):
         return f"Comparison({self.name}: {labels}; {count_noun(len(self.seeds), 'seed')}; {self.folder})"
 
     def __str__(self) -> str:
-        return render_text(build_answer(self, ANSWER_WIDTH), ANSWER_WIDTH, wraps_names=False)
+        answer = render_text(build_answer(self, ANSWER_WIDTH), ANSWER_WIDTH, wraps_names=False)
+        return "\n".join([answer, *self._state_label_shift()])
+
+    def _state_label_shift(self) -> list[str]:
+        return wrap_line(escape_control_characters(describe_label_shift({"": self._results})), ANSWER_WIDTH, "  ")
 
     def _repr_html_(self) -> str:
         name, folder = (escape(escape_control_characters(str(text))) for text in (self.name, self.folder))

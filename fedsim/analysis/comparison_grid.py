@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from fedsim.analysis.comparison import ANSWER_WIDTH, Comparison
 from fedsim.analysis.comparison_files import MARKDOWN_FILE, TABLE_CSV_FILE, TEX_FILE
 from fedsim.analysis.publish import FORMATS, draw_figure, write_study_figure
-from fedsim.analysis.render.text import render_text
+from fedsim.analysis.render.text import render_text, wrap_line
 from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.facts import rank_notes
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table
@@ -21,12 +21,14 @@ from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.analysis.results.target_costs import TargetCosts
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.curves import MetricCurvesFigure
+from fedsim.analysis.views.label_shift import describe_label_shift
 from fedsim.analysis.views.main_table import tabulate, to_frame
 from fedsim.analysis.views.table import fit_notes
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import Figure
 from fedsim.store.database import RunRow
 from fedsim.system.owned_files import write_outputs
+from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     import matplotlib.figure
@@ -91,7 +93,14 @@ class ComparisonGrid:
         return f"ComparisonGrid({self.name}: {len(self.comparisons)} settings; {self.folder})"
 
     def __str__(self) -> str:
-        return format_grid_as_text(self) or repr(self)
+        return "\n".join([format_grid_as_text(self) or repr(self), *self._state_label_shift()])
+
+    def _state_label_shift(self) -> list[str]:
+        try:
+            text = describe_label_shift(self._main_table.settings)
+        except ScenarioError:
+            return []
+        return wrap_line(escape_control_characters(text), ANSWER_WIDTH, "  ")
 
     def _repr_html_(self) -> str | None:
         try:

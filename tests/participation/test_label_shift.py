@@ -1,6 +1,7 @@
 """The label shift of runs and of `fedsim participation`, against plain calculations."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -131,6 +132,30 @@ def test_the_answer_names_the_rare_class(capsys):
     assert "chance" not in answer
     assert "running" in next(line for line in tables[0].splitlines() if "correlation" in line)
     assert Path("report/labels.png").exists()
+
+
+@pytest.mark.slow
+def test_a_comparison_states_the_mean_of_each_setting(quick_studies, capsys):
+    scenario = describe(rounds=6, compare=["fedavg", "fedvarp"], seeds=2, across={"participation.tie": [0, 1]})
+    study = fedsim.compare(scenario, out="study", parallel=1)
+    means = []
+    for part in study.comparisons.values():
+        shifts = {(entry.seed, entry.outcome.summary["label_shift"]["value"]) for entry in part.entries}
+        assert len(shifts) == 2
+        means.append(f"{np.mean([value for _, value in shifts]):.2f}")
+        assert means[-1] in str(part).splitlines()[-1]
+    Path("s.yaml").write_text(yaml.safe_dump(scenario))
+    assert main(["compare", "s.yaml", "--out", "study", "--parallel", "1"]) == 0
+    (line,) = (line for line in capsys.readouterr().out.splitlines() if "shift" in line)
+    assert re.findall(r"\d\.\d\d", line) == means
+    assert line in str(study)
+
+
+@pytest.mark.slow
+def test_a_comparison_names_the_method_if_their_shifts_differ(quick_studies):
+    entries = [{"name": "fedavg", "label": "All", "participation": "full"}, {"name": "fedavg", "label": "Some"}]
+    study = fedsim.compare(describe(compare=entries), seeds=1, out="study", parallel=1)
+    assert "Some" in str(study).splitlines()[-1]
 
 
 def test_what_depends_on_the_model_is_left_out_or_marked():

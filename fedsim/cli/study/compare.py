@@ -253,13 +253,14 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     if isinstance(study, ComparisonGrid):
         if has_scores:
             typer.echo(f"{format_grid_as_text(study, details=details)}\n")
-    elif details:
-        typer.echo(f"{render_text(build_answer(study), ANSWER_WIDTH, wraps_names=False)}\n")
     else:
-        typer.echo(f"{study}\n")
+        answer = build_answer(study, None if details else ANSWER_WIDTH)
+        typer.echo(f"{render_text(answer, ANSWER_WIDTH, wraps_names=False)}\n")
     if costs is not None:
         table = build_target_table(costs) if has_scores else build_target_answer(costs)
         typer.echo(f"{render_text(table, ANSWER_WIDTH)}\n")
+    for line in study._state_label_shift():
+        typer.echo(line)
     patterns = ("target.*", "comparison.*", "table.*", "figure.*", "tuning.*", "settings")
     written = [path for pattern in patterns for path in sorted(study.folder.glob(pattern))]
     own = list_outputs(study.folder, (path.name for path in written))
