@@ -213,7 +213,7 @@ class Scenario:
     null, there are five.
     """
     tune: Tuning | None = field(default=None, metadata=ADDED_LATER)
-    """Tuning before a comparison: `{budget: 24}` gives each method 24 runs to find its best rates. See
+    """Tuning before a comparison: with `auto`, each method searches for its best rates. See
     [the guide](how-to/compare-and-tune.md).
     """
     sweep: Annotated[Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]], MinLen(1)] | None = None

@@ -34,7 +34,7 @@ def test_the_template_shows_the_start_that_the_manual_recommends():
     text = re.sub(rf"^# ({re.escape(line)}|compare:|tune:)", r"\1", text, flags=re.MULTILINE)
     Path("x.yaml").write_text(text)
     scenario = load("x.yaml")
-    assert (scenario.strategy.name, len(scenario.compare), scenario.tune.budget) == ("fedstale_recent", 2, 36)
+    assert (scenario.strategy.name, len(scenario.compare), scenario.tune.budget) == ("fedavgm", 3, "auto")
 
 
 @pytest.mark.parametrize(

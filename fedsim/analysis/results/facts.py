@@ -40,7 +40,7 @@ from fedsim.metrics.sampling_summary import get_section
 from fedsim.privacy.description import describe_units_of_epsilon
 
 GENERAL = ""
-NOT_TUNED = "Not tuned. For a fair comparison, add `tune: {budget: 24}` to the scenario."
+NOT_TUNED = "Not tuned. For a fair comparison, add `tune: auto` to the scenario."
 MARGIN = "Tuning margin: what more tuning could gain. A method is beaten only if it trails by more."
 _NO_ORACLE = "No method was given the true probabilities of participation."
 UNKNOWN = "unknown"

@@ -21,7 +21,7 @@ Values = Sequence[float] | npt.NDArray[np.float64]
 CONFIDENCE_LEVEL = 0.95
 ROUNDING = 1e-9
 """Differences whose spread is at most this share of their mean are equal except for rounding."""
-ADVICE = "a larger `tune.budget` may decide it"
+ADVICE = "more tuning (`tune.until`, `tune.budget`) may decide it"
 """What to do about a difference that only a tuning margin leaves undecided."""
 MAX_RUNS_FOR_EXACT_TEST = 40
 """The log-rank test enumerates all permutations for up to this many runs in both groups together."""

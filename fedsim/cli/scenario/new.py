@@ -62,7 +62,9 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended for clients that are often unavailable: use the next line in place of the section below it.
+# Recommended start: use the next line in place of the section below it, and a quarter of FedAvg's `client.lr`.
+# strategy: {name: fedavgm, server_lr: 2}
+# If rare clients hold other classes than frequent ones, try this at FedAvg's `client.lr`:
 # strategy: {name: fedstale_recent, server_lr: 2}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
@@ -85,9 +87,9 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # metrics: {store: runs/fedsim.db}            # the database of all runs
 # checkpoint: {every: 20}                     # `fedsim resume` continues from the last checkpoint
 # on_client_error: drop                       # treat a failing client as crashed; default: fail
-# compare: [fedavg, fedstale_recent]          # the entries of `fedsim compare`, in place of `strategy`
+# compare: [fedavg, fedavgm, fedstale_recent] # the entries of `fedsim compare`, in place of `strategy`
 # seeds: 10                                   # its number of seeds
-# tune: {budget: 36}                          # and the runs in which each entry searches its learning rates
+# tune: auto                                  # each entry first searches for its learning rates
 # sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # a grid of nine runs for `fedsim sweep`
 """
 )
