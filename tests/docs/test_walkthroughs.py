@@ -38,13 +38,16 @@ def walk(request, tmp_path, monkeypatch):
 @pytest.fixture
 def follow(capfd):
     def follow_page(page, **shortened):
-        """Return what was printed for each output. A keyword gives a command further options, or None to omit it."""
+        """Return what was printed for each output.
+
+        A keyword gives further options to a command or to the scenario of that name. None omits the command.
+        """
         for name, text in NAMED_FILE.findall(page.read_text()):
             Path(name).write_text(text)
         printed = []
         for commands in list_commands(page.read_text()):
             for command, *arguments in commands:
-                options = shortened.get(command, "")
+                options = shortened.get(Path(arguments[0]).stem, shortened.get(command, ""))
                 if options is not None:
                     assert main([command, *arguments, *shlex.split(options)]) == 0, capfd.readouterr().err
             printed.append(capfd.readouterr().out)
@@ -93,7 +96,9 @@ def test_plan(walk, follow):
     shutil.copy(ROOT / "scenarios/traces/fleet-log.csv", ".")
     plans = "--set 'across={participation.round_s: [300, 7200], devices.deadline_s: [240]}'"
     short = f"--parallel 1 --seeds 1 --set stop.target=0.2 {plans}"
-    walk.check(follow(walk.page, compare="" if walk.is_whole else short))
+    stress = "--parallel 1 --seeds 1 --set tune=null --set rounds=4"
+    walk.check(follow(walk.page) if walk.is_whole else follow(walk.page, compare=short, stress=stress))
+    assert Path("ties.png").is_file()
     assert Path("runs/plan-participation/online.png").is_file()
     costs = pd.read_csv("study/target.csv")
     if walk.is_whole:
