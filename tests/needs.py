@@ -11,6 +11,7 @@ import shutil
 import sys
 from dataclasses import dataclass
 from glob import glob
+from importlib import import_module
 
 # PATH is read once, because the tests put stand-ins for these programs in front of it.
 FOLDERS = [*os.get_exec_path(), "/usr/sbin", "/sbin", *sorted(glob("/usr/lib/postgresql/*/bin"), reverse=True)]
@@ -63,6 +64,8 @@ def explain_missing(name: str) -> str | None:
     """Return what this machine lacks, or None if it meets the need."""
     if name == "root":
         return "root" if os.geteuid() else None
+    if name == "torchscript":
+        return None if hasattr(getattr(import_module("torch"), "jit", None), "script") else "a PyTorch with TorchScript"
     if name == "linux":
         return None if hasattr(os, "memfd_create") and os.path.isdir("/proc/self") else "Linux"
     return None if NEEDS[name].find() else f"{name} (on Debian: {NEEDS[name].packages})"

@@ -174,7 +174,7 @@ def _explain_why_model_cannot_batch(module: nn.Module) -> str | None:
     for name, weight in module.named_parameters():
         if torch_private.has_gradient_hooks(weight):
             return f"a hook may give different gradients for {name}"
-    if isinstance(module, torch.jit.ScriptModule):
+    if torch_private.is_torchscript(module):
         return "torch.func does not support TorchScript modules"
     if has_dynamic_padding(module):
         return "the model removes the padding from each batch"
@@ -269,7 +269,7 @@ def _can_train_on_one_example(module: nn.Module, x: Tensor) -> bool:
     """Return whether the module can train on a batch of one example, which batch normalization cannot."""
     try:
         module(x[:1])
-    except (ValueError, torch.jit.Error):
+    except (ValueError, torch_private.TorchScriptError):
         return False
     return True
 

@@ -115,6 +115,9 @@ def _is_fused_step_exact() -> bool:
     fused = values.clone()
     unfused = values.clone()
     for decay in (0.0, 0.3):
-        _step_fused([fused[0]], [fused[1]], [fused[2]], 0.7, 0.9, decay)
+        try:
+            _step_fused([fused[0]], [fused[1]], [fused[2]], 0.7, 0.9, decay)
+        except NotImplementedError:
+            return False
         _step_unfused([unfused[0]], [unfused[1]], [unfused[2]], 0.7, 0.9, decay)
     return torch.equal(fused, unfused)

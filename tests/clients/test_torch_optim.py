@@ -24,6 +24,7 @@ from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.models.modules.building import build_model
 from tests.clients.fakes import COUNTS, collect, full_except, ragged
 from tests.clients.test_own_modules import Written
+from tests.needs import explain_missing
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.*", "ignore:.*[Ss]parse.*")
 
@@ -212,6 +213,9 @@ KERNELS: dict[Construct, str] = {
 }
 """The kernel that trains each construct in a lane of several clients."""
 CONSTRUCTS: list[Construct] = [*KERNELS, scripted, SparseGraph]
+if explain_missing("torchscript"):
+    CONSTRUCTS.remove(scripted)
+SCRIPTED = pytest.param(scripted, marks=pytest.mark.needs("torchscript"))
 
 
 def model_of(constructs: Sequence[Construct]) -> Written:
@@ -248,7 +252,7 @@ def assert_equals_plain_loop(model: Written, work: LocalTrainingConfig) -> str:
     return trainer.kernel_choice.kernel
 
 
-@pytest.mark.parametrize("construct", CONSTRUCTS, ids=lambda one: one.__name__)
+@pytest.mark.parametrize("construct", [*KERNELS, SCRIPTED, SparseGraph], ids=lambda one: one.__name__)
 @pytest.mark.slow
 def test_each_construct_trains_as_in_a_plain_loop(construct: Construct, caplog: pytest.LogCaptureFixture) -> None:
     kernel = assert_equals_plain_loop(model_of([construct]), replace(DECAY, momentum=0.5))
@@ -313,7 +317,7 @@ def test_sparse_gradients_train_like_dense_ones(options: dict[str, Any], caplog:
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("construct", [MaxNorm, Flattened, Transposed, NormedEmbedding, scripted])
+@pytest.mark.parametrize("construct", [MaxNorm, Flattened, Transposed, NormedEmbedding, SCRIPTED])
 @pytest.mark.slow
 def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct) -> None:
     together = collect(Trainer(model_of([construct]), DECAY, DATA, SEED), CLIENTS).deltas
@@ -392,6 +396,7 @@ def test_a_sparse_buffer_that_changes_is_rejected() -> None:
         Trainer(model_of([Fading]), DECAY, DATA, SEED)
 
 
+@pytest.mark.needs("torchscript")
 @pytest.mark.parametrize("buffers", ["average", "frozen"])
 def test_scripted_batch_normalization_trains_like_the_eager_module(buffers: Any) -> None:
     def make(features: int, classes: int) -> nn.Module:

@@ -33,7 +33,10 @@ def match_private_path(library):
 @pytest.mark.parametrize(
     ("pattern", "homes"),
     [
-        (match_private_path("torch"), ["fedsim/models/modules/torch_private.py"]),
+        (
+            match_private_path("torch") + r"|torch\.jit|from torch import .*\bjit\b",
+            ["fedsim/models/modules/torch_private.py"],
+        ),
         (rf"\.(?<!self\.)(?<!super\(\)\.)({ATTRIBUTES})\b", ["fedsim/models/modules/torch_private.py"]),
         (match_private_path("ray") + r"|from ray\.core\.", ["fedsim/backends/ray/private.py"]),
         (
@@ -133,7 +136,7 @@ def test_transforms_are_detected():
 def test_modes_see_operations_unless_they_are_disabled():
     class Dispatched(torch_private.TorchDispatchMode):
         def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-            seen.append(len(torch_private.tree_leaves(args)))
+            seen.append(len(args[0]))
             return function(*args)
 
     class Refusing(torch.overrides.TorchFunctionMode):
@@ -152,6 +155,16 @@ def test_the_compilers_switches():
     assert torch_private.is_compiler_imported()
     layer = nn.Linear(1, 1)
     assert torch_private.unwrap_compiled(torch.compile(layer, backend="eager")) is layer
+
+
+@pytest.mark.needs("torchscript")
+@pytest.mark.filterwarnings("ignore:.*torch.jit.*")
+def test_torchscript_is_recognized_and_its_profiling_is_turned_off():
+    layer = nn.BatchNorm1d(1)
+    script = torch.jit.script(layer)
+    assert [*map(torch_private.is_torchscript, (layer, script))] == [False, True]
+    with pytest.raises(torch_private.TorchScriptError):
+        script(torch.ones(1, 1))
     before = torch._C._jit_set_profiling_mode(True)
     torch_private.disable_jit_profiling()
     assert torch._C._jit_set_profiling_mode(before) is False

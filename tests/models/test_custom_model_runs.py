@@ -115,7 +115,9 @@ def test_a_max_norm_limit_that_never_binds_changes_nothing() -> None:
     assert np.array_equal(limited["last.weight"], plain["last.weight"])
 
 
-@pytest.mark.parametrize("net", ["TwoNames", "Scripted", "Constants", "Transposed"])
+@pytest.mark.parametrize(
+    "net", ["TwoNames", pytest.param("Scripted", marks=pytest.mark.needs("torchscript")), "Constants", "Transposed"]
+)
 @pytest.mark.slow
 def test_the_default_lane_gives_the_model_of_lane_one(net: str) -> None:
     default, alone = train(net, "a"), train(net, "b", "client.lane=1")
@@ -128,6 +130,7 @@ def test_the_default_lane_gives_the_model_of_lane_one(net: str) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.needs("torchscript")
 def test_fisher_merging_does_not_depend_on_how_the_module_is_written() -> None:
     settings = "strategy.name=fisher", "rounds=1", "client.lane=1"
     expected = train("Net", "plain", *settings)["last.weight"]

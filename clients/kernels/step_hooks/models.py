@@ -77,7 +77,7 @@ class LayerRecorder:
         handles = [
             layer.register_forward_hook(self._make_hook(name))
             for name, layer in layers.items()
-            if (name in names or is_trained_layer(layer)) and not isinstance(layer, torch.jit.ScriptModule)
+            if (name in names or is_trained_layer(layer)) and not torch_private.is_torchscript(layer)
         ]
         try:
             yield

@@ -99,7 +99,7 @@ def find_norm_layers_with_running_stats(module: nn.Module) -> list[nn.Module]:
 
 def _tracks_running_statistics(part: nn.Module) -> bool:
     # TorchScript replaces the class of a layer, but keeps its attributes.
-    may_track = isinstance(part, torch_private.BatchOrInstanceNorm | torch.jit.ScriptModule)
+    may_track = isinstance(part, torch_private.BatchOrInstanceNorm) or torch_private.is_torchscript(part)
     return may_track and bool(getattr(part, "track_running_stats", False))
 
 

@@ -159,7 +159,7 @@ def _build_seeded_module(
     if config.initial_weights_source is not None and lora is None:
         load_initial_weights(module, config.initial_weights_source)
     set_training_mode(module, config.buffer_mode)
-    if trains and any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):
+    if trains and any(torch_private.is_torchscript(part) for part in module.modules()):
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
         # clients a worker process has trained before.
         torch_private.disable_jit_profiling()

@@ -12,13 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedsim.models.modules.torch_private import TorchDispatchMode, tree_leaves
+from fedsim.models.modules.torch_private import TorchDispatchMode
 
 WEIGHT_USES_PER_IMAGE = 200
 """Roughly how often a vision transformer or a ResNet uses each weight for one image of 224 x 224 pixels."""
 _PRODUCTS = {"mm": 0, "bmm": 0, "mv": 0, "addmm": 1, "baddbmm": 1, "addmv": 1, "_addmm_activation": 1}
 """The position of the left factor among the arguments of each matrix product."""
-_RECURRENT_WEIGHTS = {"mkldnn_rnn_layer": slice(1, 3), "_cudnn_rnn": slice(1, 2), "miopen_rnn": slice(1, 2)}
+_RECURRENT_WEIGHTS: dict[str, int | slice] = {"mkldnn_rnn_layer": slice(1, 3), "_cudnn_rnn": 1, "miopen_rnn": 1}
+"""Where the list of weights is among the arguments of each recurrence."""
 _FUSED_TRANSFORMER_LAYERS = ("_native_multi_head_attention", "_transformer_encoder_layer_fwd")
 
 
@@ -92,7 +93,7 @@ def _count_products(name: str, args: Sequence[Any], output: Any) -> tuple[int, S
         query, key, value = args[:3]
         return query.shape[:-1].numel() * key.shape[-2] * (query.shape[-1] + value.shape[-1]), args[:3]
     if name in _RECURRENT_WEIGHTS:
-        weights = [weight for weight in tree_leaves(args[_RECURRENT_WEIGHTS[name]]) if weight.dim() == 2]
+        weights = [weight for weight in args[_RECURRENT_WEIGHTS[name]] if weight.dim() == 2]
         return _count_tokens(args[0]) * sum(weight.numel() for weight in weights), (args[0], *weights)
     if name in _FUSED_TRANSFORMER_LAYERS:
         x = args[0]

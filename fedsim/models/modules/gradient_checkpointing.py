@@ -40,7 +40,7 @@ def _enable_block_checkpointing(module: Any) -> bool:
         enable = getattr(module, "activation_checkpointing_enable", None) or module.gradient_checkpointing_enable
         enable({"use_reentrant": False})
         return True
-    if isinstance(module, torch.jit.ScriptModule):
+    if torch_private.is_torchscript(module):
         return False
     is_container = isinstance(module, nn.ModuleList | nn.Sequential)
     has_blocks = False
@@ -55,7 +55,7 @@ def _enable_block_checkpointing(module: Any) -> bool:
 
 def _is_checkpointable_block(part: nn.Module) -> bool:
     """Return whether a layer can be checkpointed as one block: it has parameters and uses its class's `forward`."""
-    is_container = isinstance(part, nn.ModuleList | nn.ModuleDict | torch.jit.ScriptModule)
+    is_container = isinstance(part, nn.ModuleList | nn.ModuleDict) or torch_private.is_torchscript(part)
     has_own_blocks = getattr(part, "supports_gradient_checkpointing", False)
     return not (is_container or has_own_blocks or "forward" in vars(part)) and any(True for _ in part.parameters())
 

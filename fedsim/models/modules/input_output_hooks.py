@@ -36,7 +36,7 @@ def add_input_output_hooks(module: nn.Module, fields: InputFields | None, logits
     ------
     ScenarioError : the module cannot take the named inputs, because it is TorchScript or requires another argument.
     """
-    if isinstance(module, torch.jit.ScriptModule):  # It cannot have hooks.
+    if torch_private.is_torchscript(module):  # It cannot have hooks.
         if fields is not None:
             raise ScenarioError("model: a TorchScript module cannot take a dict of inputs; use the Python module")
         return

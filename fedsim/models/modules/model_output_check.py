@@ -6,10 +6,10 @@ import re
 from typing import Any
 
 from torch import Tensor, nn
-from torch.jit import ScriptModule
 
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
+from fedsim.models.modules import torch_private
 from fedsim.models.modules.input_output_hooks import list_output_tensors
 from fedsim.models.modules.module_attribute_backup import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.errors import locate_error_in_user_code
@@ -30,7 +30,7 @@ def format_model_name(config: Model, module: nn.Module) -> str:
     """Return a model's name for error messages. For a custom model, add the file and line where it is defined."""
     if not isinstance(config, PluginConfig):
         return config.name
-    if isinstance(module, ScriptModule):  # Its `forward` is compiled, and is not an attribute of the class.
+    if torch_private.is_torchscript(module):  # Its `forward` is compiled, and is not an attribute of the class.
         return f"{config.name} ({config.plugin_ref.location})"
     forward = type(module).forward
     is_user_code = not forward.__module__.startswith("torch.")

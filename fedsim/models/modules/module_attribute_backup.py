@@ -6,8 +6,8 @@ import copy
 from typing import Any
 
 from torch import nn
-from torch.jit import ScriptModule
 
+from fedsim.models.modules import torch_private
 from fedsim.plugins.variable_change_detection import (
     hash_variables,
     is_builtin_or_numeric_object,
@@ -27,7 +27,7 @@ class ModuleAttributeSnapshot:
 
     def __init__(self, module: nn.Module) -> None:
         # A TorchScript module keeps its state outside its Python attributes.
-        parts = [part for part in module.modules() if not isinstance(part, ScriptModule)]
+        parts = [part for part in module.modules() if not torch_private.is_torchscript(part)]
         self._by_identity = {id(item): item for item in (*parts, *module.parameters(), *module.buffers())}
         self._saved = [
             (part, self._copy_attributes(vars(part)), self._hash_mutable_attributes(vars(part))) for part in parts

@@ -18,7 +18,7 @@ def call_with_parameters(module: nn.Module, parameters: Mapping[str, Tensor], x:
 
     `parameters` uses the names of the parameters or buffers. The module is unchanged afterward.
     """
-    if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
+    if torch_private.is_torchscript(module):  # functional_call accepts TorchScript only as a submodule.
         return call_with_parameters(
             nn.Sequential(module), {f"0.{name}": value for name, value in parameters.items()}, x
         )

@@ -1,6 +1,9 @@
 """Every private part of PyTorch that fedsim uses, with the reason why no public one will do.
 
 A release of PyTorch may change them. `tests/core/test_private_parts.py` compares each with public behavior.
+
+The deprecated TorchScript counts as private. Importing this module needs none of these names: a missing one gets a
+slower public substitute, or fails when it is used.
 """
 
 from __future__ import annotations
@@ -8,45 +11,83 @@ from __future__ import annotations
 import ctypes
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import copy
 from functools import cache
 from importlib import import_module
-from typing import Any, TypeAlias
+from pkgutil import resolve_name
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from torch._utils import _flatten_dense_tensors
 from torch.autograd import forward_ad
-from torch.nn.modules import batchnorm, conv
-from torch.utils import _python_dispatch, _pytree
 
-# These layers have no public base class, and a list of the public ones would miss other libraries' layers.
-BatchNorm: TypeAlias = batchnorm._BatchNorm
-BatchOrInstanceNorm: TypeAlias = batchnorm._NormBase
-Convolution: TypeAlias = conv._ConvNd
+
+def _find(name: str, substitute: Any = None) -> Any:
+    """Return `module:attribute`, or else the substitute. The default is a class that fails when it is called."""
+    with suppress(ImportError, AttributeError):
+        return resolve_name(name)
+
+    class Missing:
+        def __init__(self, *arguments: object, **options: object) -> None:
+            raise NotImplementedError(f"PyTorch {torch.__version__} has no {name}; install an earlier release")
+
+    return Missing if substitute is None else substitute
+
+
+def _for_each(operation: Callable[..., Tensor]) -> Callable[..., list[Tensor]]:
+    def apply(tensors: Sequence[Tensor], others: Any, **options: float) -> list[Tensor]:
+        if not isinstance(others, Sequence):
+            others = [others] * len(tensors)
+        return [operation(*pair, **options) for pair in zip(tensors, others, strict=True)]
+
+    return apply
+
+
+if TYPE_CHECKING:
+    from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
+    from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
+else:
+    # These layers have no public base class, and a list of the public ones would miss other libraries' layers.
+    BatchNorm = _find(
+        "torch.nn.modules.batchnorm:_BatchNorm", nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d | nn.SyncBatchNorm
+    )
+    # Counting operations must see them below autograd.
+    TorchDispatchMode = _find("torch.utils._python_dispatch:TorchDispatchMode")
+BatchOrInstanceNorm = _find(
+    "torch.nn.modules.batchnorm:_NormBase", BatchNorm | nn.InstanceNorm1d | nn.InstanceNorm2d | nn.InstanceNorm3d
+)
+Convolution = _find(
+    "torch.nn.modules.conv:_ConvNd",
+    nn.Conv1d | nn.Conv2d | nn.Conv3d | nn.ConvTranspose1d | nn.ConvTranspose2d | nn.ConvTranspose3d,
+)
 
 # `torch.optim` uses these to update all tensors in one call, but its own overhead exceeds a small model's step.
-foreach_add = torch._foreach_add
-foreach_add_ = torch._foreach_add_
-foreach_copy_ = torch._foreach_copy_
-foreach_mul_ = torch._foreach_mul_
-foreach_sub = torch._foreach_sub
-fused_sgd_ = torch._fused_sgd_
+foreach_add = _find("torch:_foreach_add", _for_each(Tensor.add))
+foreach_add_ = _find("torch:_foreach_add_", _for_each(Tensor.add_))
+foreach_copy_ = _find("torch:_foreach_copy_", _for_each(Tensor.copy_))
+foreach_mul_ = _find("torch:_foreach_mul_", _for_each(Tensor.mul_))
+foreach_sub = _find("torch:_foreach_sub", _for_each(Tensor.sub))
+fused_sgd_ = _find("torch:_fused_sgd_")
 
-# Counting operations must see them below autograd, with their nested arguments.
-TorchDispatchMode: TypeAlias = _python_dispatch.TorchDispatchMode
-tree_leaves = _pytree.tree_leaves
-
-DisableTorchFunction = torch._C.DisableTorchFunction
+DisableTorchFunction = _find("torch._C:DisableTorchFunction")
 """Lets the tracer compute without tracing itself."""
-builtin_pad = torch._C._nn.pad
+builtin_pad = _find("torch._C._nn:pad", nn.functional.pad)
 """What a trace may record for `functional.pad`."""
-log_softmax_backward = torch._log_softmax_backward_data
+log_softmax_backward = _find(
+    "torch:_log_softmax_backward_data", lambda error, logs, dim, _: error - logs.exp() * error.sum(dim, keepdim=True)
+)
 """Gives a hand-written backward pass the bits of autograd."""
-flatten_tensors: Callable[[Sequence[Tensor]], Tensor] = _flatten_dense_tensors
-"""One call in C++ instead of one for each tensor. It returns a view if there is only one."""
-is_inside_func_transform = torch._C._are_functorch_transforms_active
+flatten_tensors: Callable[[Sequence[Tensor]], Tensor] = _find(
+    "torch._utils:_flatten_dense_tensors", lambda tensors: torch.cat([tensor.reshape(-1) for tensor in tensors])
+)
+"""One call in C++ instead of one for each tensor. It may return a view if there is only one."""
+is_inside_func_transform = _find("torch._C:_are_functorch_transforms_active")
 """Under `vmap` or `grad`, tensors have no memory that the C library could read."""
+
+TorchScriptError: type[Exception] = _find("torch.jit:Error", ValueError)
+"""What a TorchScript module raises in place of a layer's ValueError."""
+_ScriptModule = _find("torch.jit:ScriptModule")
 
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 
@@ -154,6 +195,11 @@ def pack_onednn_weight(weight: Tensor) -> Tensor:
 def is_inside_forward_ad() -> bool:
     """Return whether tensors may carry tangents, which the C library would drop."""
     return forward_ad._current_level >= 0
+
+
+def is_torchscript(module: nn.Module) -> bool:
+    """Return whether TorchScript compiled a module. It never did if PyTorch has no TorchScript."""
+    return isinstance(module, _ScriptModule)
 
 
 def disable_jit_profiling() -> None:
