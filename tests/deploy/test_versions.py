@@ -118,3 +118,25 @@ def test_the_lowest_declared_versions_work(tmp_path: Path) -> None:
     assert quickstart_summary(python, tmp_path / "quickstart")["final"]["test_accuracy"] > 0.96
     # Old releases warn about the newer packages that they depend on.
     run(python, "-m", "pytest", "-q", "-n0", "-m", "not (full or ray)", "-W", "ignore", *TESTS_FOR_THE_LOWEST_VERSIONS)
+
+
+@pytest.fixture(scope="module")
+def newest(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The programs of an environment with the newest allowed versions. Set FEDSIM_TEST_NEWEST to keep it."""
+    folder = Path(os.environ.get("FEDSIM_TEST_NEWEST") or tmp_path_factory.mktemp("newest")).absolute()
+    run(ROOT / "deploy" / "newest", folder, env={"PYTHON": sys.executable})
+    return folder / "bin"
+
+
+@pytest.mark.full
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize("tests", ["quick", "frozen releases"])
+def test_the_newest_allowed_versions_work(tests: str, newest: Path) -> None:
+    (quick,) = re.findall(r'^quick="(.*)"', (ROOT / "check").read_text(), re.MULTILINE)
+    # This test declares no needs, so it hides the optional programs from the inner tests.
+    selection = {
+        "quick": ["-m", f"{quick} and not needs", "--skip-slow-files"],
+        "frozen releases": ["-m", "not (full or needs)", "tests/compat"],
+    }
+    path = f"{newest}{os.pathsep}{os.environ['PATH']}"
+    run(newest / "python", "-m", "pytest", "-q", "-rfE", "--brief", "-n2", *selection[tests], env={"PATH": path})
