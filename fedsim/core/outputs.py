@@ -56,7 +56,8 @@ class Outputs:
     def from_logits(self, logits: Tensor) -> Tensor:
         """Return logits on the scale of the outputs, so that the loss can read them."""
         if self.scale == "probabilities":
-            return self._to_probabilities(logits)
+            # The logarithm of a probability that has underflowed would make the gradient NaN.
+            return self._to_probabilities(logits).clamp(min=_TINY)
         if self.scale == "log_probabilities":
             return logits.log_softmax(-1) if self.has_classes else -(-logits).logaddexp(logits.new_zeros(()))
         return logits

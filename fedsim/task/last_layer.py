@@ -21,7 +21,7 @@ _LAYERS: dict[str, LastLayer] = {
     **dict.fromkeys(("Addmm", "Mm", "Convolution"), "linear"),
 }
 _KEEPS_RANGE = re.compile(
-    "(Unsafe)?View|Reshape.*|(Uns|S)queeze|Transpose|T|Permute|Clone|ToCopy|Alias|Select|Slice|Upsample.*|Cat|Stack"
+    "(Unsafe)?View|Reshape.*|(Uns|S)queeze|Transpose|T|Permute|Clone|ToCopy|Alias|Select|Slice|Upsample.*"
 )
 
 

@@ -52,6 +52,8 @@ class Loss(ABC):
     """Whether this loss has a hand-written gradient, which the fast batched training of MLPs needs."""
     couples_examples: ClassVar[bool] = False
     """Whether an example's loss depends on the rest of its batch, which must then be neither padded nor split."""
+    _reads_masks: ClassVar[bool] = False
+    """Whether this loss takes any array of targets for a mask."""
 
     @renamed_abstractmethod
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:

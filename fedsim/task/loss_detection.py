@@ -52,14 +52,17 @@ def find_use(loss: Loss, output: Tensor, y: Tensor) -> Outputs | None:
     uses = []
     for function, arguments, options in recorder.attempts:
         use = _USES.get(getattr(function, "__name__", ""))
-        if use is not None and arguments and _shares_memory(arguments[0], given):
+        if use is not None and arguments and _is_view_of(arguments[0], given):
             uses.append(use if options.get("log_input", True) else Outputs("numbers", "linear"))
     # A loss of logits may call `nll_loss` only to pick the label's entry.
     return min(uses, key=lambda use: use.scale != "logits", default=None)
 
 
-def _shares_memory(argument: object, output: Tensor) -> bool:
-    return isinstance(argument, Tensor) and argument.untyped_storage().data_ptr() == output.untyped_storage().data_ptr()
+def _is_view_of(argument: object, output: Tensor) -> bool:
+    # A loss may treat some of the outputs otherwise than the rest.
+    if not isinstance(argument, Tensor) or argument.numel() != output.numel():
+        return False
+    return argument.untyped_storage().data_ptr() == output.untyped_storage().data_ptr()
 
 
 def weighs_classes(loss: Loss, output: Tensor, y: Tensor) -> bool:

@@ -101,6 +101,7 @@ class PixelCrossEntropy(MaskedCrossEntropy):
     """Cross-entropy of segmentation masks."""
 
     default_metric_names: ClassVar[tuple[str, ...]] = ("dice", "iou", "accuracy")
+    _reads_masks: ClassVar[bool] = True
 
 
 @dataclass(frozen=True, kw_only=True)

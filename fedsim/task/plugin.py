@@ -7,7 +7,7 @@ Integer targets are passed as class indices from 0, or unchanged if the loss has
 `model_output_kind`, as in `Loss`). For token targets, the value is the mean over the example's tokens that are not
 -100. A loss with the attribute `couples_examples = True` always gets one client's whole batch, or the whole test set,
 and may return a scalar. A loss with `takes_whole_output = True` gets all that the model's `forward` returns, such as a
-tuple, instead of its logits.
+tuple, instead of its logits. `output_choice` decides what the outputs stand for.
 
 A metric is one of these, and receives outputs and targets as `Loss.reshape_for_metrics` shapes them:
 

@@ -12,8 +12,6 @@ from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.outputs import Outputs
 from fedsim.task.default_loss import find_channel_axis
 from fedsim.task.loss import Loss, OutputKind
-from fedsim.task.losses.dice import DiceLoss
-from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.overlap import OverlapMetric
 from fedsim.task.outputs import get_outputs
@@ -40,7 +38,7 @@ class Scorer:
     @cached_property
     def reads_masks(self) -> bool:
         """Whether the targets can be segmentation masks."""
-        if isinstance(self.loss, DiceLoss | PixelCrossEntropy):
+        if self.loss._reads_masks:
             return True
         return self.targets.pixel_axes is not None and self.loss.model_output_kind != "numbers"
 

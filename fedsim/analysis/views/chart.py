@@ -80,10 +80,12 @@ class MetricSubplot:
 
     @property
     def log_y_axis_lower_limit(self) -> float | None:
-        """Where a log axis cuts off the bands, or None. By default, only a loss that spans a factor 5 gets one."""
+        """Where a log axis cuts off the bands, or None. By default, a positive loss that spans a factor 5 gets one."""
         low, high = self.positive_y_range
         if self.y.is_log is not None:
             return low / 3 if self.y.is_log else None
+        if any((curve.mean < 0).any() for curve in self.curves.values()):
+            return None
         return low / 3 if self.catalog.define(self.metric).better == "lower" and high > 5 * low > 0 else None
 
 

@@ -449,7 +449,11 @@ class TaskChoice:
         origin = " (chosen from the targets)" if self._given.loss is None else ""
         moves = f"; {self._mover} moves the targets too" if self._mover and self._targets.pixel_axes else ""
         classes = describe_positive(self.data) + self._describe_class_weights()
-        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{classes}{moves}"
+        return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{self._describe_scale()}{classes}{moves}"
+
+    def _describe_scale(self) -> str:
+        scale = get_outputs(self.loss, self._targets).scale
+        return "" if scale in ("logits", "linear") else f", output scale {scale}"
 
     def _describe_class_weights(self) -> str:
         if balances_positives(self._given.loss) and isinstance(self.loss, Bce):

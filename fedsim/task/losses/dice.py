@@ -33,6 +33,7 @@ class DiceLoss(Loss):
 
     model_output_kind: ClassVar[OutputKind] = "classes"
     default_metric_names: ClassVar[tuple[str, ...]] = ("dice", "iou", "accuracy")
+    _reads_masks: ClassVar[bool] = True
 
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return each image's loss."""
