@@ -140,7 +140,7 @@ def _tabulate_differences(
     if results.describe_averaging(metric):
         subject = f"{results.get_title(metric).capitalize()}, {results.describe_mean(metric)}"
     elif results.last > 1:
-        subject += f", {build_final_values_caption(results.last, results.last)}"
+        subject += f", {build_final_values_caption(results.last, results.count_averaged(metric))}"
     shown = ["seeds"]
     if decisions:
         shown += ["difference", "pairs", "p", "p (Holm)"]

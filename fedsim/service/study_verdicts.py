@@ -67,7 +67,8 @@ def _describe_study(store: Store, runs: Sequence[RecordedRun]) -> dict[str, Any]
         verdicts.append({"setting": setting, "baseline": paired.baseline, "verdict": text, "decisions": decisions})
     period = "all rounds"
     if declaration.over_rounds == "final":
-        period = build_final_values_caption(design.last, design.last)
+        averaged = min(results.count_averaged(metric) for results in settings.values())
+        period = build_final_values_caption(design.last, averaged)
     basis = f"By {declaration.display_name} ({period}), with {INTERVALS} of the differences."
     notes = rank_notes(settings, metric)[0][:NOTE_LINES]
     return study | {"metric": metric, "basis": basis, "settings": verdicts, "notes": notes}

@@ -197,7 +197,8 @@ def test_seven_tuned_methods_end_in_twenty_lines():
     keys = {"compare": methods, "participation": {"kind": "bernoulli", "probabilities": 0.3}, "rounds": 2}
     printed = study("compare", keys, "--seeds=2", "--tune=client.lr=0.1,0.5", "--tune-seeds=1")
     lines = printed[printed.index("Result of") :].splitlines()
-    assert len(lines) <= 20
+    assert len(lines) < 20
+    assert any(line.startswith("Label shift") for line in lines)
     assert max(map(len, lines)) <= 100
     assert sum("[" in line for line in lines) == 6
     assert "±" not in printed

@@ -260,8 +260,7 @@ class ComparisonStatistics:
 
     def count_evaluations_in_final_mean(self, measure: ComparisonMetric) -> int:
         """Return how many evaluations give a metric's final value: `last`, or fewer if a run has no more."""
-        curves = (curve for label in self.labels for curve in self._results.read_curves(measure.metric, label).values())
-        return min([self.last, *(int((rounds > 0).sum()) for rounds, _ in curves)])
+        return self._results.count_averaged(measure.metric)
 
     @cached_property
     def summaries(self) -> dict[str, dict[str, StrategyMetricSummary]]:

@@ -35,7 +35,7 @@ OBSTACLES: dict[Limit, str] = {
 }
 RELATIONS = {"better": "better than", "worse": "worse than", "different": "different from"}
 INTERVALS = "simultaneous 95 % intervals"
-UNBEATEN = "Bold: no other method beats this one (paired t intervals, with Bonferroni's correction for its rivals)."
+UNBEATEN = f"Bold: no other method beats this one ({INTERVALS})."
 
 
 @dataclass(frozen=True)

@@ -287,7 +287,6 @@ CAVEATS = (
     _gossip_mean_model,
     _average_model,
     _gossip_isolation,
-    _gossip_start,
     _bias_of_weights,
     _zero_spectral_gap,
     _variance_estimate,
@@ -296,6 +295,7 @@ CAVEATS = (
     _missing_probe,
     _empty_model,
     _limits_of_tuning,
+    _gossip_start,
 )
 _DESCRIPTIONS = (_gossip_mean_model, _average_model)
 """The caveats that say how a method works, and cast no doubt on a verdict."""

@@ -209,6 +209,11 @@ class Results:
         how = how or self.runs.define(metric).over_rounds
         return {seed: reduce_curve(curve, how, self.last) for seed, curve in self.read_curves(metric, label).items()}
 
+    def count_averaged(self, metric: str) -> int:
+        """Return how many evaluations give a final value: `last`, or fewer if a run has no more."""
+        curves = (curve for label in self.groups for curve in self.read_curves(metric, label).values())
+        return min([self.last, *(int((rounds > 0).sum()) for rounds, _ in curves)])
+
     @cached_property
     def second_half(self) -> tuple[int, int]:
         """The first and the last round of the second half of the rounds that all counted runs share."""

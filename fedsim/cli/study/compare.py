@@ -268,12 +268,14 @@ def _print_answer(study: Comparison | ComparisonGrid, details: bool) -> None:
     folder = study.folder.relative_to(Path.cwd()) if study.folder.is_relative_to(Path.cwd()) else study.folder
     reused = sum(entry.outcome.was_reused for entry in study.entries)
     reuse_note = f", {reused} of them finished before" if reused else ""
-    typer.echo(f"{folder}/: {count_noun(len(study.entries), 'run')}{reuse_note}")
+    place = f"{folder}/: {count_noun(len(study.entries), 'run')}{reuse_note}"
     listing = ", ".join(files)
     if not details:
-        first = [name for name in files if name in _MAIN_FILES] or files[:1]
-        listing = f"{', '.join(first)} and {len(files) - len(first)} more; --details prints all notes and tables"
-    typer.echo("\n".join(wrap_line(f"  {listing}", ANSWER_WIDTH, "  ")))
+        listing = f"{', '.join(name for name in files if name in _MAIN_FILES)}; --details prints more"
+    if len(line := f"{place}, {listing}") <= ANSWER_WIDTH:
+        typer.echo(line)
+    else:
+        typer.echo("\n".join([place, *wrap_line(f"  {listing}", ANSWER_WIDTH, "  ")]))
 
 
 def print_failed_or_empty_runs(comparison: Comparison, setting: str = "") -> None:
