@@ -391,7 +391,13 @@ def test_a_loss_takes_its_outputs_to_other_processes():
 def test_engines_and_resumed_runs_have_equal_bits(tmp_path, quick_hosts):
     np.savez(tmp_path / "data.npz", x=ROWS, y=KINDS)
     data = {"dataset": "npz", "path": str(tmp_path / "data.npz"), "clients": 4}
-    keys = {"model": model(3, "softmax"), "task": {"loss": picks_probability}, "strategy": "fedlc"}
+    own = tmp_path / "own.py"
+    own.write_text(
+        "from torch import nn\n"
+        "def net(): return nn.Sequential(nn.Linear(5, 3), nn.Softmax(1))\n"
+        "def loss(output, y): return nn.functional.nll_loss(output.log(), y, reduction='none')\n"
+    )
+    keys = {"model": {"name": f"{own}:net"}, "task": {"loss": f"{own}:loss"}, "strategy": "fedlc"}
     scenario = make_scenario(ROWS, KINDS, data=data, engine__nodes=2, **keys, **SKEWED)
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     resumed = fedsim.resume(fedsim.run(scenario, rounds=1, out=tmp_path / "resumed").folder, rounds=3)
