@@ -157,6 +157,7 @@ nav:
       - reference/command-line.md
       - reference/python-api.md
       - reference/paper-reproductions.md
+      - reference/limits.md
       - Exact rules:
           - Table formats: reference/table-formats.md
           - Traces: reference/traces.md

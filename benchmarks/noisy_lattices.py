@@ -1,6 +1,6 @@
 """Replay the searches of `tune` on lattices of short, noisy runs, from starts that are far off.
 
-    python -m benchmarks.noisy_lattices [--record] [--save]
+    python -m benchmarks.noisy_lattices [--record]
 
 The protocol of each lattice was fixed before it was recorded:
 
@@ -15,6 +15,8 @@ The protocol of each lattice was fixed before it was recorded:
   README's. The bad starts have 64 times less or more. On the costly MLP, they get only the first six orders.
 - `benchmarks.lattice` trains the runs. Each holds out a validation set, and each seed splits off its own test set.
 - A choice ends at chance if it is at most five points above the untrained model.
+- The race's thresholds come from the development scenarios alone. The searches of a row share their seeds, so they are
+  not independent.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ import numpy as np
 import torch
 
 from benchmarks.lattice import train_lattice
-from benchmarks.report import publish, table
+from benchmarks.report import table
 from benchmarks.tuning import BUDGET, CLIENT_POWERS, COMMON, MLP, SCENARIOS
 from benchmarks.tuning_replay import run_search
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
@@ -216,12 +218,11 @@ def tabulate(outcomes: Sequence[Outcome]) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--record", action="store_true", help="train the runs that the lattices lack")
-    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     set_reproducible_numerics()
     torch.set_flush_denormal(True)
     outcomes = [one for lattice in load_lattices() for one in replay_all(lattice, record=options.record)]
-    publish("Short, noisy runs", tabulate(outcomes), options.save)
+    print(tabulate(outcomes))
 
 
 if __name__ == "__main__":

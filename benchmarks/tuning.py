@@ -1,6 +1,6 @@
 """Measure how close a pattern search of 24 runs comes to an exhaustive grid, beside Optuna and a fixed grid.
 
-    python -m benchmarks.tuning [--cache FILE] [--save]
+    python -m benchmarks.tuning [--cache FILE]
 
 Each of six small scenarios has three methods, and every tuner chooses both rates on validation data:
 
@@ -10,7 +10,8 @@ Each of six small scenarios has three methods, and every tuner chooses both rate
 - Optuna's TPE sampler tries the start, and then client rates within a factor of 32 and server rates within 8. The fixed
   grid covers that range with 6 by 4 values. Both use the exhaustive grid's lattice, on which the start is 8 times off.
 
-The chosen rates are then scored by the test accuracy on five fresh seeds. No run is trained twice.
+The chosen rates are then scored by the test accuracy on five fresh seeds. No run is trained twice. The pattern
+search was revised once, after ten of the 18 pairs of scenario and method had been seen.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from unittest.mock import MagicMock
 
 import numpy as np
 
-from benchmarks.report import publish, table
+from benchmarks.report import table
 from fedsim.analysis.run_result import RunResult
 from fedsim.backends.serial import SerialGrid
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
@@ -250,12 +251,11 @@ def measure(runs: Runs) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--cache", type=Path, help="keep the runs' accuracies in this file, to continue later")
-    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     set_reproducible_numerics()
     with TemporaryDirectory() as folder:
         text = measure(Runs(options.cache or Path(folder, "cache.json")))
-    publish("Pattern search", text, options.save)
+    print(text)
 
 
 if __name__ == "__main__":

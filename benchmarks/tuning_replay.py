@@ -1,11 +1,12 @@
 """Replay the searches of `tune` on recorded lattices of rates, and test the verdicts that follow.
 
-    python -m benchmarks.tuning_replay [--save]
+    python -m benchmarks.tuning_replay [--budget RUNS] [--save]
 
 - The lattices are those of `benchmarks.quiet_lattices`, and three of CIFAR-10 at 8 by 8 pixels (an MLP, 200 rounds, 100
   clients with unequal probabilities). Only the part `HELD_OUT` played no part in developing the climb and the margin.
 - A search begins at each of the `STARTS`, and takes the 14 seeds in each of their 14 rotations. It sees the first four.
-  The test accuracy on the other ten judges its choice. A run that diverged counts as 0.
+  The test accuracy on the other ten judges its choice. A run that diverged counts as 0. All searches get the
+  climb's scores, although the pattern search would use the last evaluation alone.
 - The *loss* is the best point's mean test accuracy over all seeds, less the choice's.
 - A *false verdict* says that a method beats itself: two of its searches, from different starts, differ by the paired
   t-test at 5 %. With the margin, the near end of the interval must also exceed the loser's margin.
@@ -14,7 +15,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import combinations
@@ -37,8 +38,8 @@ CIFAR_RECORDS = Path(__file__).with_name("cifar_lattices.npz")
 PARTS = HELD_OUT, DEVELOPMENT, THREE_KEYS, CIFAR = "held out", "development", "three keys", "CIFAR-10"
 STARTS = GOOD_START, *_ = (0, 0), (1, 0), (-3, 0), (3, 0), (0, -2), (-2, 2)
 """Powers of 2 of the good client rate and of the default server rate."""
-BUDGETS = 8, 12, 24, 36
-SEARCHES = "climb", "race"
+BUDGET = 24
+SEARCHES = "climb", "race", "pattern"
 ORDERS = [np.roll(range(quiet_lattices.NUM_SEEDS), -first).tolist() for first in range(quiet_lattices.NUM_SEEDS)]
 NUM_TRIAL_SEEDS = 4
 CHANCE = 0.1
@@ -169,31 +170,31 @@ def measure_power(method: str, name: str, budget: int = 24) -> float:
     return fmean(judge(*pair) == "above" for both in groups for pair in zip(*both, strict=True))
 
 
-def list_rows(part: str) -> Iterator[list[str]]:
-    formats = {"loss": ".2f", "loss_from_good_start": ".2f", "margin": ".2f"}
-    formats |= {"false_without_margin": ".1%", "false_verdicts": ".1%"}
-    for budget in BUDGETS:
-        both = [vars(measure(part, name, budget)) for name in SEARCHES]
-        yield [part, str(budget), *(" / ".join(f"{own[key]:{form}}" for own in both) for key, form in formats.items())]
-
-
-def tabulate() -> str:
-    header = ["Lattices", "Budget", "Loss", "From the good start", "Margin", "False verdicts", "With the margin"]
-    rows = [row for part in PARTS for row in list_rows(part)]
-    fedvarp, fedau = (
-        " / ".join(f"{measure_power(method, name):.0%}" for name in SEARCHES) for method in ("fedvarp", "fedau")
-    )
-    return (
-        f"{table(header, rows)}\n\nEach cell gives the climb, and then the race. On CIFAR-10 with a budget of 24, the "
-        f"lead over FedAvg is decided in {fedvarp} of the replays for FedVARP, and in {fedau} for FedAU."
-    )
+def tabulate(budget: int = BUDGET) -> str:
+    """Return one row for each search."""
+    header = ["Search", *(f"Loss: {part}" for part in PARTS), "Margin", "False verdicts", "With the margin", "Decided"]
+    rows = []
+    for name in SEARCHES:
+        parts = [measure(part, name, budget) for part in PARTS]
+        rows.append(
+            [
+                f"`{name}`",
+                *(f"{one.loss:.2f}" for one in parts),
+                f"{parts[PARTS.index(HELD_OUT)].margin:.2f}",
+                f"{max(one.false_without_margin for one in parts):.0%}",
+                f"{max(one.false_verdicts for one in parts):.1%}",
+                " / ".join(f"{measure_power(method, name, budget):.0%}" for method in ("fedvarp", "fedau")),
+            ]
+        )
+    return table(header, rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--budget", type=int, default=BUDGET, help="the runs of each search")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
-    publish("Replayed searches", tabulate(), options.save)
+    publish("Replayed searches", tabulate(options.budget), options.save)
 
 
 if __name__ == "__main__":

@@ -197,7 +197,7 @@ def build_pages() -> dict[str, str]:
         "reference/metrics.md": METRICS_PAGE
         + "".join(_format_metric(metric) for name, metric in METRICS.items() if not LATER_DECILE.search(name)),
         "reference/command-line.md": _build_command_line_page(),
-        "limitations.md": _insert_needs_table((FOLDER / "limitations.md").read_text()),
+        "reference/limits.md": _insert_needs_table((FOLDER / "reference/limits.md").read_text()),
     }
 
 

@@ -1,4 +1,4 @@
-"""The size limits in docs/limitations.md are the ones that fedsim enforces."""
+"""The size limits in docs/reference/limits.md are the ones that fedsim enforces."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.yaml_reader import MAX_DEPTH
 from fedsim.study.comparison.seeds import MAX_SEEDS
 
-PAGE = (Path(__file__).parents[2] / "docs" / "limitations.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "limits.md").read_text()
 BASE = """name: a
 rounds: 1
 data: {dataset: synthetic, clients: 2}

@@ -9,13 +9,12 @@ import numpy as np
 import pytest
 
 from benchmarks.lattice import train_lattice
-from benchmarks.noisy_lattices import KNOWN, LAST, PARTS, README, RECORDS, load_lattices, replay_all, tabulate
+from benchmarks.noisy_lattices import FRESH, KNOWN, LAST, README, RECORDS, load_lattices, replay_all, tabulate
 from benchmarks.tuning import COMMON, SCENARIOS, train
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
 from fedsim.study.tuning.searches.race import Race
 from fedsim.study.tuning.searches.space import Axis, Scale, Space
-from tests.engine.matrix import full_except
 
 RATES = Space([Axis((1.0,)), Axis((1.0,))])
 ACCURACY = Scale(0.1, 1.0)
@@ -137,11 +136,13 @@ def test_on_the_first_held_out_seeds_the_race_seldom_spoils_a_good_start_and_lea
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", full_except(PARTS, KNOWN))
-def test_the_published_table_is_that_of_the_replay(part):
-    rows = [line for line in tabulate(replay_part(part)).splitlines() if "%" in line]
-    assert len(rows) == 3
-    assert "\n".join(rows) in RECORDS.with_name("results.md").read_text()
+@pytest.mark.full
+def test_the_published_shares_are_those_of_the_replay():
+    rows = [line.split(" | ") for line in tabulate(replay_part(FRESH)).splitlines() if "%" in line]
+    good, less, more = (row[4].split(" / ") for row in rows)
+    text = " ".join(RECORDS.with_name("results.md").read_text().split())
+    assert f"in {good[0]} of its searches, and the pattern search in {good[1]}" in text
+    assert f"{less[0]} and {more[0]} for the race, and {less[1]} and {more[1]}" in text
 
 
 @pytest.mark.slow
