@@ -39,6 +39,8 @@ _TASK_METRIC_NAME = re.compile(
     r"(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+|seen|never_seen|held_out|absent)"
 )
 """Matches the names derived from a task metric. The matching group is the task metric's own name."""
+_LATER_SCORES = ("test_average_precision", "test_balanced_accuracy", "test_precision", "test_recall")
+"""A user's code may report these names. A run's `definitions` list them if they are fedsim's."""
 _GROUP_SCORE_NAME = re.compile(r"group_(?:personal_)?([^.]+)\..+")
 
 
@@ -216,6 +218,14 @@ class _StoredCatalog(MetricCatalog):
             return replace(_define_placeholder(name), shown_in=RESULT)
         if _is_group_metric(name) and any(_get(summary.get("final"), name) is not None for summary in summaries):
             return _define_placeholder(name)
+        for summary in summaries if name in _LATER_SCORES else ():
+            is_reported = summary.get("status") and _get(summary.get("final"), name) is not None
+            if is_reported and not _get(summary.get("definitions"), name.removeprefix("test_")):
+                better = _get(summary.get("better"), name)
+                better = better if better in get_args(MetricDirection) else None
+                return replace(
+                    super().define(name), meaning="a metric of the run", better=better, signed=True, most=inf
+                )
         return super().define(name)
 
 

@@ -201,3 +201,15 @@ def test_a_stored_average_model_predicts_as_its_release_did(unpack):
     unpack("0.9")
     predicted = fedsim.open_run("runs/average").predict("data/table.csv")
     pd.testing.assert_frame_equal(predicted, pd.read_csv("predicted.csv"), check_dtype=False)
+
+
+def test_a_stored_run_keeps_its_positive_class_and_gains_its_classes_by_resuming(unpack):
+    unpack("0.11")
+    stored = fedsim.open_run("runs/named-labels")
+    assert stored.classes.empty
+    names = [name for name in stored.predict("data/patients.csv").columns if name.startswith("probability_")]
+    run = fedsim.resume(stored.folder, rounds=stored.summary["rounds"] + 1)
+    assert names == sorted(names) == [f"probability_{name}" for name in run.classes.index]
+    positive = run.classes.iloc[1]
+    f1 = 2 * positive.recall * positive.precision / (positive.recall + positive.precision)
+    assert run.final["test_f1_binary"] == pytest.approx(f1)

@@ -9,6 +9,7 @@ import torch
 import fedsim
 from fedsim.core import TargetSpec
 from fedsim.metrics.catalog import read_catalog
+from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.metrics import configured_metrics, find_builtin_metric
@@ -67,3 +68,12 @@ def test_a_metric_of_ones_own_keeps_its_name_and_its_direction(tmp_path, monkeyp
     catalog = read_catalog([run.summary])
     assert catalog.define("test_recall").better == catalog.define("client_recall_mean").better == "lower"
     assert catalog.get_bounds("test_recall")[1] > 7
+
+
+def test_a_hook_that_returns_such_a_name_does_not_become_the_main_metric(tmp_path):
+    (tmp_path / "hook.py").write_text("def own(server, test):\n    return {'test_balanced_accuracy': 60.0}\n", "utf-8")
+    keys = {"task": {"metrics": ["f1_macro", "recall"]}, "evaluate": {"hooks": [f"{tmp_path / 'hook.py'}:own"]}}
+    run = fedsim.run(describe(tmp_path, make_payments(), **keys), out=tmp_path / "run")
+    assert run.final["test_balanced_accuracy"] == 60
+    assert choose_main_metric([run.summary]) == "test_f1_macro"
+    assert read_catalog([run.summary]).get_bounds("test_recall") == (0, 1)

@@ -33,7 +33,7 @@ def find_mixed_definitions(runs: Sequence[_Run], metric: str) -> dict[str, str]:
         if definition := run.get_summary_section("definitions").get(name) or _infer_definition(run, name):
             data = frozenset(item for item in run.settings.items() if item[0].startswith("data."))
             by_data.setdefault(data, {})[run.row.run] = str(definition)
-    doubts = {}
+    doubts: dict[str, str] = {}
     for definitions in by_data.values():
         found = set(definitions.values())
         # A stored run does not name its positive class.

@@ -69,7 +69,7 @@ def _collect(results: Results) -> _Recalls | None:
         for label, runs in results.drawn.items()
     }
     # A method may select other clients, so the baseline's shares order all methods.
-    reference = next((label for label in (results.baseline, *found) if found.get(label)), None)
+    reference = next((label for label in (results.baseline or "", *found) if found.get(label)), None)
     if reference is None:
         return None
     first = next(iter(found[reference].values()))
@@ -88,7 +88,8 @@ def _collect(results: Results) -> _Recalls | None:
 
 
 def _average(values: Vector, axis: int | None = 0) -> Vector:
-    return divide_counts(np.nansum(values, axis), np.sum(~np.isnan(values), axis, np.float64))
+    counts = np.asarray(np.sum(~np.isnan(values), axis), np.float64)
+    return divide_counts(np.asarray(np.nansum(values, axis)), counts)
 
 
 def chart_study_classes(results: Results) -> list[Plot]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.core import ClientData, ScenarioError, TargetSpec
-from fedsim.core.data import TargetArray
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.reading.targets import map_targets, mask_ignored_targets
@@ -77,7 +78,7 @@ def compute_positive_weights(data: ClientData) -> tuple[float, ...]:
     return tuple(np.divide(negatives, positives, out=np.ones(len(positives)), where=counts.all(axis=0)).tolist())
 
 
-def _read_training_targets(data: Partitioned) -> Iterator[TargetArray]:
+def _read_training_targets(data: Partitioned) -> Iterator[npt.NDArray[Any]]:
     size = max(1, _COUNTED_LABELS // TargetSpec.from_data(data).size)
     for first in range(0, len(data.order), size):
         yield np.asarray(data.y[data.order[first : first + size]])

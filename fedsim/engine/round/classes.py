@@ -10,6 +10,7 @@ import numpy as np
 
 from fedsim.clients.client_evaluation import select_client_test_data
 from fedsim.core.contracts import Ids, Vector
+from fedsim.core.data import TargetArray
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.rng import Mask
 from fedsim.core.wording import join_names_for_message
@@ -92,11 +93,11 @@ class ReportClasses(RoundFeature):
 
 
 def _define_metrics(experiment: Experiment) -> dict[str, str]:
-    """Say what each metric scores whose name does not decide that."""
+    """Say whether each built-in metric for rare classes scores all of them, or the positive one."""
     task = experiment.task
     assert task is not None
     outputs = experiment.task_choice.outputs
-    definitions = {}
+    definitions = {one.name: MACRO for one in task.metrics or () if isinstance(one, RateMetric | AveragePrecision)}
     if any(type(metric) is F1 for metric in task.metrics or ()):
         definitions["f1"] = POSITIVES if outputs.meaning == "labels" else MACRO
     if has_two_classes(experiment.data):
@@ -157,7 +158,7 @@ def _count_clients_without_positives(experiment: Experiment, clients: Ids) -> in
     return int(_lack_positives(data.y[data.order[is_scored]], np.cumsum(sizes) - sizes).any(axis=1).sum())
 
 
-def _lack_positives(y: Ids, starts: Ids) -> Mask:
+def _lack_positives(y: TargetArray, starts: Ids) -> Mask:
     """Return (parts, labels) whether a part of the examples has known targets, but no positive one."""
     y = y.reshape(len(y), -1)
     lacks: Mask = np.logical_or.reduceat(y != IGNORE_INDEX, starts) & ~np.logical_or.reduceat(y == 1, starts)

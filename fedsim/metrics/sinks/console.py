@@ -171,7 +171,7 @@ class ConsoleSink(Sink):
             for name in values:
                 if name.startswith("personal_") and name.endswith("_mean"):
                     parts["personal"] = f"{self.catalog.get_title(name)} {values[name]:.4g}"
-        elif self.score in values and self.score not in parts:
+        elif self.score is not None and self.score in values and self.score not in parts:
             parts[self.score] = f"{self.catalog.get_title(self.score)} {values[self.score]:<6.4g}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times

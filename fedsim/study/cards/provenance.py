@@ -38,7 +38,7 @@ from fedsim.study.execution.stored_runs import UNHASHED_SECTIONS
 _SUMMARY_KEYS = (
     *("run", "name", "strategy", "seed", "status", "rounds", "clients", "judged", "global_model", "gave_up"),
     *("scenario_hash", "schedule_hash", "params_sha256", "machine", "versions", "objective_tv", "virtual_s"),
-    *("attendance", "label_shift", "limits", "score"),
+    *("attendance", "label_shift", "limits", "score", "definitions"),
 )
 _TIMES = ("round_s", "evaluate_s", "probe_s")
 _TRAFFIC = ("bytes_up", "bytes_down", "bytes_exchanged")
