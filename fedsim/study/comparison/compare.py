@@ -355,7 +355,8 @@ def _run_seeds(
         # A tuned entry has shown in its trials that its data and model load.
         untried = [run for part, label, run in plan if run.scenario.seed == study.seeds[0] and not part.is_tuned(label)]
         if (
-            jobs
+            # These checks are this release's. A run that keeps an earlier one's rules reports its own error.
+            any(job.precedent is None for job in jobs.values())
             and untried
             and not validate_runs_in_worker(untried, jobs, runner.parallel, runner.signals, REPORT_LIBRARIES)
         ):
