@@ -18,6 +18,8 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
+from fedsim.core import ClientData, EnvironmentInfo
+from fedsim.data.client_naming import get_client_names
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import Scenario, load
 
@@ -29,15 +31,15 @@ CHARGING = [f"discrete:battery_state:{name}" for name in ("is_charging", "is_ful
 DAY_S = 86_400
 PROGRAMS = {
     "pandas": "frames = [pandas.read_csv(file) for file in folder.glob('*.gz')]",
-    "fedsim": "scenario = load_scenario(folder); data = scenario.load_data()",  # Validation reads the log.
+    "fedsim": "data = read(folder)",
 }
 TIMED = """
 import resource, sys, time
 from pathlib import Path
 import pandas, pyarrow.compute, pyarrow.csv
-from benchmarks.sensing import load_scenario
+from benchmarks.sensing import read
 folder, small = map(Path, sys.argv[1:])
-load_scenario(small).load_data()
+read(small)
 start, before = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 {}
 print(time.process_time() - start, (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 2**10)
@@ -74,6 +76,14 @@ def write_users(folder: Path, users: int, rows: int, **shape: int) -> Path:
 def load_scenario(folder: Path, *overrides: tuple[str, object]) -> Scenario:
     path = str(folder.resolve())
     return load(SCENARIO, [("data.path", path), ("participation.file", path), *overrides])
+
+
+def read(folder: Path) -> ClientData:
+    """Validate the scenario, load its data and replay its log."""
+    scenario = load_scenario(folder)
+    data = scenario.load_data()
+    scenario.participation.process(EnvironmentInfo(0, data.num_clients, client_names=get_client_names(data))).cohort(1)
+    return data
 
 
 def check(folder: Path) -> str:

@@ -126,10 +126,13 @@ class _UnparsedColumn(TextColumn):
 
     def __init__(self, read: Callable[[], list[str]], last_rows: range, last_cells: Sequence[str]) -> None:
         super().__init__(read)
-        self._last = dict(zip(last_rows, last_cells, strict=True))
+        self._last_rows = last_rows
+        self._last_cells = last_cells
 
     def take(self, rows: Sequence[int]) -> list[str]:
-        return [self._last[row] for row in rows] if self._last.keys() >= set(rows) else super().take(rows)
+        if not all(row in self._last_rows for row in rows):
+            return super().take(rows)
+        return [self._last_cells[row - self._last_rows.start] for row in rows]
 
 
 def _get_bytes(cells: Any) -> bytes:

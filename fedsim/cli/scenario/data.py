@@ -137,6 +137,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.table import Table
     from fedsim.metrics.forecast_summary import describe_naive_forecast
+    from fedsim.scenario.data_use import reading_data_for
 
     rows = [_summarize("examples", summary.num_examples, 0, f"{int(summary.num_examples.sum()):,} in all")]
     if summary.label_counts.shape[1]:
@@ -172,11 +173,12 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     else:
         typer.echo(f"features    {shape} {'int64' if targets.has_integer_inputs else 'float32'}")
     if isinstance(scenario.data, Table):
-        if isinstance(dataset, EncodedTable):
-            names = tuple(encoding.column for encoding in dataset.encodings)
-            others = dict(dataset.unused_columns)
-        else:
+        with reading_data_for(scenario.task):
             names, others = scenario.data.list_used_columns(scenario.folder)
+        if isinstance(dataset, EncodedTable):
+            encoded = tuple(encoding.column for encoding in dataset.encodings)
+            others |= {name: "no training value" for name in names if name not in encoded}
+            names = encoded
         typer.echo(f"columns     {join_names_for_message(names)}")
         if others:
             typer.echo(

@@ -874,7 +874,7 @@ def has_mostly_distinct_values(num_distinct: int, num_rows: int) -> bool:
 
 def _is_row_id_column(name: str, values: Vector) -> bool:
     """Return whether a numeric column looks like a row id: consecutive integers, or unique ones named like an id."""
-    if len(values) < 10 or not np.array_equal(values, np.floor(values)):
+    if len(values) < 10 or not values[0].is_integer() or not np.array_equal(values, np.floor(values)):
         return False
     if _ID_NAME.search(name):
         return has_mostly_distinct_values(len(np.unique(values)), len(values))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -44,8 +44,6 @@ class EncodedTable(Partitioned):
     client_ids: tuple[str, ...] | None = None
     details: dict[str, Any] = field(default_factory=dict, kw_only=True, metadata={"unhashed": True})
     """Further entries of preprocessing.json: the windows, and any scaling that `x` and `y` already have."""
-    unused_columns: Mapping[str, str] = field(default_factory=dict, kw_only=True, metadata={"unhashed": True})
-    """The reason for each column that is no feature."""
 
     def describe_preprocessing(self) -> dict[str, Any]:
         """Return the table's encodings, scaling, classes and client ids, which the run saves as preprocessing.json."""
@@ -103,8 +101,7 @@ def drop_untrained_features(
             raise ColumnError("missing", message)
     names = [feature.name for feature in untrained]
     features = tuple(feature for feature in table.features if feature.name not in names)
-    reasons = {**table.dropped_columns, **dict.fromkeys(names, "no training value")}
-    return replace(table, features=features, dropped_columns=reasons), names
+    return replace(table, features=features), names
 
 
 def describe_untrained_features(names: Sequence[str]) -> str:

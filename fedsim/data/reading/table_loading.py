@@ -112,14 +112,7 @@ def load_table(
     x = apply_encodings(features, encodings)
     names = tuple(column.name for column in table.labels)
     label = names if table.more_labels else names[0]
-    encoded = EncodedTable(
-        **vars(split),
-        label=label,
-        encodings=encodings,
-        client_ids=ids,
-        details=details,
-        unused_columns=table.dropped_columns,
-    )
+    encoded = EncodedTable(**vars(split), label=label, encodings=encodings, client_ids=ids, details=details)
     if config.window is not None or config.scale_label or config.normalise == "client":
         return _scale_and_cut(config, encoded, table, np.ascontiguousarray(x))
     assert split.test is not None, "`partition_arrays` always holds out a test set"
