@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.table_columns import TableParser
+from fedsim.data.reading.column_parser import TableParser
 from fedsim.data.reading.table_file import open_table
 from fedsim.tabular import cells
 from fedsim.tabular.arrow_reader import ArrowColumn

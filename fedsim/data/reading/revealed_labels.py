@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedsim.core.wording import join_names_for_message
+from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn
 from fedsim.tabular.patterns import match_pattern
-
-if TYPE_CHECKING:
-    from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn
 
 _LABEL_PREFIX = re.compile(r"(?i)(labels?|targets?)[:_. -]")
 

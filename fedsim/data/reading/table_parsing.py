@@ -12,7 +12,8 @@ from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_p
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.data.intended_use import allows_unknown_targets
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.reading.table_columns import ColumnError, ParsedTable, TableParser
+from fedsim.data.reading.column_parser import TableParser
+from fedsim.data.reading.table_columns import ColumnError, ParsedTable
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
 from fedsim.data.reading.table_options import RepeatedTimes, TableOptions
