@@ -62,8 +62,9 @@ def test_readme(walk, capfd):
     shutil.copy(ROOT / "scenarios/first-comparison.yaml", "scenarios")
     (scenario,) = read_code_blocks(walk.page, "yaml")
     assert Path("scenarios/first-comparison.yaml").read_text().endswith(scenario)
-    short = "" if walk.is_whole else "--parallel 1 --seeds 2 --set tune.budget=1 --set rounds=4 --set data.clients=20"
-    assert main(shlex.split(f"{command} {short}")) == 0
+    if not walk.is_whole:
+        command += " --parallel 1 --seeds 2 --set 'tune={budget: 1}' --set rounds=4 --set data.clients=20"
+    assert main(shlex.split(command)) == 0
     walk.check([capfd.readouterr().out])
 
 
@@ -75,7 +76,7 @@ def test_quickstart(walk, follow):
 
 
 def test_paper(walk, follow):
-    short = "--parallel 1 --seeds 2 --set tune.budget=1 --set rounds=5 --set evaluate.every=1"
+    short = "--parallel 1 --seeds 2 --set 'tune={budget: 1}' --set rounds=5 --set evaluate.every=1"
     walk.check(follow(walk.page, compare="" if walk.is_whole else short))
     assert all(name in Path("main.tex").read_text() for name in ("FedAvg", "FedVARP", "SCAFFOLD"))
     assert Path("curves.caption.txt").read_text()
@@ -128,15 +129,16 @@ def test_notebook(walk, tmp_path):
 
     blocks = read_code_blocks(walk.page, "python")
     if not walk.is_whole:
-        short = 'tune={"budget": 2}, rounds=6, parallel=1'
-        blocks = [re.sub(r'tune=(\{.*\}|"auto")', short, block) for block in blocks]
+        short = 'seeds=2, tune={"budget": 2}, rounds=6, parallel=1'
+        blocks = [re.sub(r'seeds=5, tune=(\{.*\}|"auto")', short, block) for block in blocks]
         assert short in "".join(blocks)
     notebook = new_notebook(cells=[*map(new_code_cell, blocks)])
     NotebookClient(notebook, timeout=3000, resources={"metadata": {"path": str(tmp_path)}}).execute()
     _, _, study, tuning, trials, paper = (cell.outputs for cell in notebook.cells)
     walk.check(["".join(output.text for output in study if output.get("name") == "stdout")])
     (progress,) = (output.data["text/plain"] for output in study if output.output_type == "display_data")
-    assert all(text in progress for text in ("Tuning: ", "Waited", "client.lr=", "Final runs: 10 of 10"))
+    assert all(text in progress for text in ("Tuning: ", "Waited", "client.lr="))
+    assert re.search(r"Final runs: (\d+) of \1\b", progress)
     assert "Waited" in tuning[0].data["text/html"]
     assert len(tuning[0].data["text/plain"]) < 1000
     assert "image/png" in trials[-1].data

@@ -45,8 +45,11 @@ def _for_each(operation: Callable[..., Tensor]) -> Callable[..., list[Tensor]]:
 
 
 if TYPE_CHECKING:
-    from torch.nn.modules.batchnorm import _BatchNorm as BatchNorm
-    from torch.utils._python_dispatch import TorchDispatchMode as TorchDispatchMode
+    from torch.nn.modules import batchnorm
+    from torch.utils import _python_dispatch
+
+    BatchNorm = batchnorm._BatchNorm
+    TorchDispatchMode = _python_dispatch.TorchDispatchMode
 else:
     # These layers have no public base class, and a list of the public ones would miss other libraries' layers.
     BatchNorm = _find(
