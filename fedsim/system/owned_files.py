@@ -99,15 +99,15 @@ def place_outputs(folder: Path, contents: Mapping[str, str | bytes | None], *, w
             _write_record(folder, record)
         for path, content in written.values():
             atomic_write(path, content)
-    places = {name: path.name for name, (path, _) in written.items()}
+    names = {name: path.name for name, (path, _) in written.items()}
     postponed = _postponed.get()
     report = postponed or _Report()
     if copies:
         report.copies.setdefault(folder, []).extend(copies)
-    report.moved |= {folder / name: place for name, place in places.items() if place != name and warns}
+    report.moved |= {folder / name: place for name, place in names.items() if place != name and warns}
     if postponed is None:
         report.show()
-    return places
+    return names
 
 
 def _take_place(places: Iterator[Path], output: str, content: bytes, record: Record, copies: list[str]) -> Path:
