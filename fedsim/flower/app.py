@@ -33,6 +33,7 @@ from fedsim.run_folder.state import read_run_id
 from fedsim.scenario import Scenario, load, scenario_hash, to_mapping
 from fedsim.scenario.default_nodes import unset_gpu_nodes
 from fedsim.system.terminal import escape_control_characters
+from fedsim.task.config import name_score
 
 
 def create_apps(folder: Path) -> tuple[ServerApp, ClientApp]:
@@ -82,14 +83,15 @@ def _create_training_host(folder: Path, name: str, overrides: str) -> Host:
 class _FlowerLogSink(Sink):
     """Writes a run's progress to Flower's log, which `flwr run --stream` shows."""
 
-    def __init__(self, rounds: int) -> None:
+    def __init__(self, rounds: int, score: str | None = None) -> None:
         self.rounds = rounds
+        self._names = dict.fromkeys(filter(None, ("cohort_size", "train_loss", score, *MAIN_METRICS)))
 
     def write(self, events: Sequence[Event]) -> None:
         for event in events:
             match event:
                 case RoundDone() | Evaluated():
-                    names = [name for name in ("cohort_size", "train_loss", *MAIN_METRICS) if name in event.values]
+                    names = [name for name in self._names if name in event.values]
                     values = "  ".join(f"{name} {event.values[name]:.4g}" for name in names)
                     log(INFO, "round %d/%d  %s", event.round, self.rounds, values)
                 case Notice():
@@ -119,7 +121,7 @@ def _check_same_run(folder: Path, scenario: Scenario) -> None:
 
 def _run_scenario(scenario: Scenario, grid: Grid, context: Context) -> None:
     out = str(context.run_config.get("out", ""))
-    sinks = [_FlowerLogSink(scenario.rounds)]
+    sinks = [_FlowerLogSink(scenario.rounds, name_score(scenario.task))]
     if out and any(resolve_path(out).glob("*")):
         _check_same_run(resolve_path(out), scenario)
         with open_existing_run(out, rounds=scenario.rounds, sinks=sinks, flower=grid) as session:

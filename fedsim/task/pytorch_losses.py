@@ -92,7 +92,8 @@ def _convert_to_tensor(key: str, value: Any) -> Tensor:
     try:
         return torch.tensor(value, dtype=torch.float32)
     except (TypeError, ValueError):
-        advice = "; write `{kind: cross_entropy, class_weights: balanced}`" if value == "balanced" else ""
+        built_in = "bce, pos_weight" if key == "pos_weight" else "cross_entropy, class_weights"
+        advice = f"; write `{{kind: {built_in}: balanced}}`" if value == "balanced" else ""
         raise ScenarioError(f"task.loss.{key}: must be a list of numbers, got {value!r}{advice}") from None
 
 

@@ -83,6 +83,7 @@ def test_entries_with_other_positive_classes_share_no_data_and_are_not_ranked(tm
     alone = fedsim.run(scenario | {"task": {"score": "recall", "positive": "legit"}}, out=tmp_path / "run")
     assert study.entries[1].outcome.summary["params_sha256"] == alone.summary["params_sha256"]
     assert "task.positive" in str(study)
+    assert study.difference_notes == {"legit": "different data"}
     assert not study._results.runs.find_doubts("test_loss")
 
 

@@ -652,6 +652,9 @@ def _describe_setting_differences(
 def _hash_sections_that_must_match(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> dict[str, str]:
     """Return a hash of each scenario section that a fair comparison keeps equal, such as the data and the model."""
     settings = to_mapping(scenario)
+    if scenario.task is not None and scenario.task.positive is not None:
+        # The order of the classes decides how they are split.
+        settings["data"] = {**settings["data"], "task.positive": scenario.task.positive}
     settings["task"] = {"loss": (settings.get("task") or {}).get("loss")}  # Extra metrics do not affect training.
     if find_lora(scenario.model) is not None:
         # These options decide how the adapters train. The initial model is the same for all their values.
