@@ -88,8 +88,8 @@ def test_complete_scenarios_in_the_manual_are_valid() -> None:
     for page in PAGES:
         for text in read_code_blocks(page, "yaml"):
             scenario = yaml.safe_load(text)
-            # Scenarios with plugins need their files; test_guides.py runs those.
-            if "rounds" in scenario and ".py:" not in text:
+            # Scenarios with plugins or a base need those files; the tests of their pages run them.
+            if "rounds" in scenario and "extends" not in scenario and ".py:" not in text:
                 for dataset in re.findall(r"fedsim data get ([\w-]+)", page.read_text()):  # The tests download nothing.
                     text = text.replace(f"dataset: {dataset}", "dataset: digits")
                 from_dict(yaml.safe_load(text.replace("file: fleet-log", f"file: {ROOT}/scenarios/traces/fleet-log")))
