@@ -36,7 +36,7 @@ def _run(scenario: dict[str, Any], out: Path) -> Any:
 
 
 def assert_same(one: Any, other: Any) -> None:
-    for key in ("params_sha256", "schedule_hash", "final", "rounds"):
+    for key in ("params_sha256", "schedule_hash", "final", "rounds", "classes"):
         assert one[key] == other[key], key
 
 
