@@ -7,13 +7,14 @@ import json
 import shlex
 from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from benchmarks.sensing import write_users
 from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.comparison import Comparison
 from fedsim.cards import splits
@@ -43,6 +44,8 @@ REAL_FILES = {
     "processed.va.data": "e7c93d8d0d2acdadfa4c5e8de768e2191e7f618b952e29623f1f0d5949ff6b8f",
     "pg100.txt": "df0204dc84dc94f6807c875b3d48d1becf7d0572f78d6af819808cb3b290609d",
     "phones.csv": "218ed1d752abce7c03f2c50f9562367bc2611207174a3670b8e1fc70efac2b7d",
+    "skype.csv": "fc503bd457d3379a6c41809bdb06026f5e318a52b7c4d1f898bb7ceab30aa4aa",
+    "letter.dat": "8ff8ec650859678e78cf6c4c4cf5063a5fdf39b5b938bc0c1406116d1e23f4fa",
     CARBON_MATRIX: "0ea184b9db11e553548c6e6b8b789b99856d7be2fdb68092d08a81885fa1dc97",
 }
 CARD = """\
@@ -212,8 +215,13 @@ def write_shakespeare(folder: Path) -> None:
         (folder / name).write_text("ACT I.\n\n" + (lines if place == 0 else ""))
 
 
+@cache
+def write_sensing_users(base: Path) -> Path:
+    return write_users(base / "extrasensory", 3, 200)
+
+
 @pytest.fixture
-def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def stand_ins(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     """Work in a folder that has noise in place of every card's data."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDSIM_DATA", "fetched")
@@ -227,8 +235,14 @@ def stand_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("fetched/phones").mkdir()
     sessions = "".join(f"{phone},0,{500_000 - 1000 * phone}\n" for phone in range(300))
     Path("fetched/phones/phones.csv").write_text(f"client,start_s,end_s\n{sessions}")
+    Path("fetched/skype").mkdir()
+    sessions = "".join(f"{peer},0,{2_400_000 - 1000 * peer}\n" for peer in range(300))
+    Path("fetched/skype/skype.csv").write_text(f"client,start_s,end_s\n{sessions}")
+    Path("fetched/letter").mkdir()
+    Path("fetched/letter/letter.dat").write_text("".join(f"{row % 7},{row % 5},{row % 26}\n" for row in range(5000)))
     Path("data", CARBON_MATRIX).write_text("1,1\n" * 7)
     write_complete_works(Path("data/pg100.txt"))
+    Path("data/extrasensory").symlink_to(write_sensing_users(tmp_path_factory.getbasetemp()))
 
 
 @pytest.mark.usefixtures("stand_ins")
@@ -353,7 +367,7 @@ def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
     assert ([*plan.seeds], part.grid.search.name, part.grid.budget) == ([*range(21, 31)], "climb", 36)
     assert all(search.keys[0] == "client.lr" for search in part.grid.searches.values())
     assert [*part.grid.searches] == [*part.scenarios]
-    assert [run.server.average_rounds for run in part.scenarios.values()] == [100, 100, 100, 100, None, 100, 100]
+    assert [run.server.average_rounds for run in part.scenarios.values()] == [100] * 4 + [None] + [100] * 3
 
 
 @pytest.mark.usefixtures("stand_ins")
