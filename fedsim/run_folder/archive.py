@@ -24,7 +24,7 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError
-from fedsim.core.addresses import hide_address_password, hide_passwords, remember_password
+from fedsim.core.addresses import hide_address_password, remember_password
 from fedsim.core.config.input_files import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import (
@@ -38,6 +38,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.scenario import dump, find_parent_container, load
+from fedsim.scenario.passwords import find_addresses_in_files
 from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.system.files import (
     atomic_write,
@@ -68,14 +69,18 @@ def upload_run_files(checkpoint: RemoteCheckpointFolder, folder: Path, inputs: S
             inputs_url.upload_file(Path(resolve_local_path(input_file.path)), input_file.sha256)
             stored.add(input_file.sha256)
     index = {"home": str(resolve_path("~")), "files": {input_file.path: input_file.sha256 for input_file in inputs}}
+    # A folder of release 0.10 may hold passwords, which other users of the bucket must not read.
+    passwords = find_addresses_in_files([folder / SCENARIO_FILE])
     with TemporaryDirectory(prefix="fedsim-") as name, reporting_disk_errors(Path(name)):
         with ZipFile(Path(name, ARCHIVE_FILE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
             archive.writestr(INPUT_INDEX_FILE, json.dumps(index))
             for file in RUN_FILES:
                 path = locate_file(folder, file)
-                if file in (SCENARIO_FILE, METADATA_FILE) and path.is_file():
-                    # A folder of release 0.10 may hold passwords.
-                    archive.writestr(file, hide_passwords(path.read_text("utf-8")))
+                if passwords and file in (SCENARIO_FILE, METADATA_FILE):
+                    text = path.read_text("utf-8")
+                    for masked, address in passwords.items():
+                        text = text.replace(address, masked)
+                    archive.writestr(file, text)
                 elif path.is_file():
                     archive.write(path, file)
         checkpoint.upload_file(Path(name, ARCHIVE_FILE), ARCHIVE_FILE)

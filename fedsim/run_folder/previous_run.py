@@ -101,8 +101,8 @@ def explain_missing_passwords(folder: Path, overrides: Overrides = ()) -> str:
         remember_passwords(overrides)
         missing = list_missing_plugin_addresses(read_settings(folder))
     return "\n".join(
-        f"{folder}: your code needs the password or token of {address}, which only the user and the machine that began "
-        f"the run have; put the whole address into any environment variable, as in ADDRESS='...' fedsim resume {folder}"
+        f"{folder}: your code needs the password or token of {address} and you have no copy on this machine; put the "
+        f"whole address into any environment variable, as in ADDRESS='...' fedsim resume {folder}"
         for address in missing
     )
 

@@ -11,9 +11,11 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import addresses
 from fedsim.metrics.passwords import hide_nested_passwords
+from fedsim.run_folder.archive import read_newest_run_archive, upload_run_files
 from fedsim.run_folder.kept_passwords import locate_passwords
 from fedsim.run_folder.state import read_run_id
 from fedsim.scenario.passwords import list_addresses_to_keep, list_missing_plugin_addresses
+from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 pytestmark = pytest.mark.slow
 
@@ -148,7 +150,7 @@ def test_a_run_goes_on_if_its_token_cannot_be_kept(caplog):
     assert SECRET not in caplog.text
 
 
-def test_a_folder_of_0_10_keeps_its_token_and_gives_it_to_no_new_file():
+def test_a_folder_of_0_10_keeps_its_token_and_gives_it_to_no_new_file(tmp_path):
     start().unlink()
     for file in (Path("runs/a/scenario.yaml"), Path("runs/a/.run.json")):
         file.write_text(file.read_text().replace("token=***", f"token={SECRET}"))
@@ -158,3 +160,8 @@ def test_a_folder_of_0_10_keeps_its_token_and_gives_it_to_no_new_file():
     assert call("branch runs/a --set rounds=5 --out runs/branch -q") == 0
     assert resume(6, "runs/branch") == ADDRESS
     assert find_secret() == find_secret("runs/a") == [".run.json", "scenario.yaml"]
+    checkpoint = RemoteCheckpointFolder(f"memory://{tmp_path.name}/run/round-00000001")
+    upload_run_files(checkpoint, Path("runs/a"), [])
+    _, files = read_newest_run_archive(checkpoint.parent, [checkpoint])
+    assert b"token=***" in files["scenario.yaml"]
+    assert SECRET.encode() not in b"".join(files.values())
