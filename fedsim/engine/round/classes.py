@@ -122,7 +122,7 @@ def _find_missing_positives(experiment: Experiment) -> Iterator[tuple[str, str]]
     zeros = [one.name for one in task.metrics or () if one.name in affected and type(one) in (F1, F1Binary, F1Macro)]
     if not affected:
         return
-    (lacks,) = _lack_positives(np.asarray(data.test.y), np.array([0]))
+    (lacks,) = _lack_positives(data.test.y[:], np.array([0]))
     if lacks.any():
         names = list_classes(data)[is_binary:]
         missing = join_names_for_message(repr(names[k]) for k in np.flatnonzero(lacks))
