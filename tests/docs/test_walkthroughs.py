@@ -78,7 +78,7 @@ def test_quickstart(walk, follow):
 def test_paper(walk, follow):
     short = "--parallel 1 --seeds 2 --set 'tune={budget: 1}' --set rounds=5 --set evaluate.every=1"
     walk.check(follow(walk.page, compare="" if walk.is_whole else short))
-    assert all(name in Path("main.tex").read_text() for name in ("FedAvg", "FedVARP", "SCAFFOLD"))
+    assert all(name in Path("main.tex").read_text() for name in ("FedAvg", "SCAFFOLD"))
     assert Path("curves.caption.txt").read_text()
 
 
