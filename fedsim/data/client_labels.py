@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.core import ClientData, TargetSpec
 from fedsim.core.client_labels import ClientLabels, DataEnvironment
@@ -74,7 +76,7 @@ def read_client_labels(data: ClientData, clients: Ids | None = None) -> ClientLa
 
 def _count_columns(data: Partitioned) -> ClientLabels | None:
     """Read a column for each label, or for the probability of each class. Return None for other numbers."""
-    y = np.asarray(data.y)[data.order]
+    y: npt.NDArray[Any] = np.asarray(data.y)[data.order]
     y = np.where(y == IGNORE_INDEX, 0, y)
     if not ((y >= 0) & (y <= 1)).all():
         return None

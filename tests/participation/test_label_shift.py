@@ -21,6 +21,7 @@ from fedsim.participation.label_shift import ShiftMeter
 from fedsim.scenario import from_dict
 from fedsim.store.run_folders import describe_run, read_records
 from tests.participation.test_tie import TRACE, _a_log_of_60_devices, assign, describe, list_targets, save_users
+from tests.study.test_stored_search import CARD, reproduce
 
 __all__ = ["_a_log_of_60_devices"]
 
@@ -156,6 +157,16 @@ def test_a_comparison_names_the_method_if_their_shifts_differ(quick_studies):
     entries = [{"name": "fedavg", "label": "All", "participation": "full"}, {"name": "fedavg", "label": "Some"}]
     study = fedsim.compare(describe(compare=entries), seeds=1, out="study", parallel=1)
     assert "Some" in str(study).splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_the_records_of_a_card_carry_each_runs_shift(quick_studies, monkeypatch):
+    monkeypatch.setattr("fedsim.study.cards.reproduce.write_paper_reproduction_files", lambda *_: None)
+    Path("card.yaml").write_text(yaml.safe_dump(describe(compare=["fedavg", "fedvarp"], card=CARD)))
+    reproduce("card.yaml", out="card", record="card.jsonl", parallel=1)
+    record = json.loads(Path("card.jsonl").read_text().splitlines()[0])
+    run = fedsim.run(describe(seed=record["seed"]), out="run")
+    assert record["summary"]["label_shift"] == run.summary["label_shift"]
 
 
 def test_what_depends_on_the_model_is_left_out_or_marked():

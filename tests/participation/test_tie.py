@@ -93,6 +93,7 @@ def test_the_normal_scores_correlate_by_the_tie(tie):
 def test_no_tie_is_the_random_assignment_and_a_tiny_one_is_close_to_it():
     counts = np.random.default_rng(0).integers(1, 30, (150, 4))
     assert np.array_equal(assign(counts, tie=1e-9).devices, assign(counts).devices)
+    assert np.array_equal(assign(counts, tie=0, rare_classes=(1,)).devices, assign(counts).devices)
     assert scenario_hash(from_dict(describe(0))) == scenario_hash(from_dict(describe(participation=TRACE)))
 
 
@@ -136,7 +137,7 @@ def test_all_methods_and_commands_meet_the_same_devices():
     [
         ({"label": ["moves", "rests"]}, {}, "tie"),
         ({"label": "pulse"}, {"rare_classes": [1]}, "rare_classes"),
-        ({"label": "activity"}, {"rare_classes": ["flying"]}, "rare_classes"),
+        ({"label": "activity"}, {"rare_classes": ["flying"], "tie": 0}, "rare_classes"),
         ({"label": "activity"}, {"rare_classes": [0]}, "rare_classes"),
         ({"label": "activity"}, {"rare_classes": ACTIVITIES.tolist()}, "rare_classes"),
         ({"label": "activity"}, {"assign": None}, "tie"),

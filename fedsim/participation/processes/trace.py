@@ -54,7 +54,8 @@ _TABLE_KEYS = (
 _LOG_KEYS = (*_TABLE_KEYS, "dataset", "assign", "dropouts")
 """A table of client, start_s and end_s is *plain* without these keys. Its clock then starts at 0."""
 _DIALECT_KEYS = ("delimiter", "encoding", "sheet", "quoting")
-_LATER_KEYS = (*_LOG_KEYS, *_DIALECT_KEYS, "pace", "tie", "rare_classes")
+_TIE_KEYS = ("tie", "rare_classes")
+_LATER_KEYS = (*_LOG_KEYS, *_DIALECT_KEYS, "pace", *_TIE_KEYS)
 _SHAPES = ({"time"}, {"start", "end"}, {"start", "duration"})
 _MAX_CHECKED_ROUNDS = 1_000_000
 """Runs with more rounds than this skip the check that at least one client is ever available."""
@@ -193,8 +194,8 @@ class Trace(Participation):
             shift_unit_s=choose_shift_unit(lengths_s),
         )
         warn_about_copies(process)
-        if tie := read_option(self, "tie"):
-            return tie_devices(process, world, tie, read_option(self, "rare_classes"))
+        if _has_tie(self):
+            return tie_devices(process, world, read_option(self, "tie"), read_option(self, "rare_classes"))
         return process
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -208,7 +209,7 @@ class Trace(Participation):
             yield "cycle", "`offset_s: random` needs a trace that repeats; remove `cycle: false`"
         if self.assign == "random" and self.client_ids is not None:
             yield "client_ids", "`assign: random` ignores the devices' names; remove one of the two keys"
-        for key in ("tie", "rare_classes"):
+        for key in _TIE_KEYS:
             if read_option(self, key) and self.assign != "random":
                 yield key, "chooses which client follows which device, so it needs `assign: random`"
         given = {role: own for role, own in list_given_columns(self.columns or LogColumns()).items() if own}
@@ -305,9 +306,15 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
     return read_log(path, format)
 
 
+def _has_tie(trace: Trace) -> bool:
+    # A tie of 0 moves no device, but a misspelled class should end a study before its first setting trains.
+    return any(read_option(trace, key) for key in _TIE_KEYS)
+
+
 def _remove_tie(trace: Trace) -> Trace:
     """Return the trace for the checks that run before the data are loaded. It has the same devices."""
-    return replace(trace, tie=0.0) if read_option(trace, "tie") else trace
+    given = {key: getattr(Trace, key) for key in _TIE_KEYS if read_option(trace, key)}
+    return replace(trace, **given) if given else trace
 
 
 def _locate(trace: Trace, folder: str) -> Path:
