@@ -47,7 +47,8 @@ def follow(capfd):
         printed = []
         for commands in list_commands(page.read_text()):
             for command, *arguments in commands:
-                options = shortened.get(Path(arguments[0]).stem, shortened.get(command, ""))
+                scenario = Path(arguments[0]).stem if arguments else command
+                options = shortened.get(scenario, shortened.get(command, ""))
                 if options is not None:
                     assert main([command, *arguments, *shlex.split(options)]) == 0, capfd.readouterr().err
             printed.append(capfd.readouterr().out)
