@@ -7,6 +7,7 @@ asks their catalog instead.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 
 from fedsim.metrics.catalog import MetricCatalog, format_title, get_process_catalog
 from fedsim.metrics.metric import Fact, Metric
@@ -18,6 +19,7 @@ from fedsim.task.metrics import configured_metrics
 
 MAIN_METRICS = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 """The main metrics of a run, most important first. Summaries show the first one reported, or all if space allows."""
+_LOSSES = ("train_loss", "test_loss", "node_loss_mean", "cluster_loss", "domain_loss")
 
 
 def find_metric(name: str) -> Metric:
@@ -114,10 +116,17 @@ def get_display_name(name: str, metric: Metric | None = None) -> str:
 def get_metric_bounds(name: str) -> tuple[float, float]:
     """Return the least and the greatest value that a metric can have.
 
-    >>> get_metric_bounds("test_accuracy"), get_metric_bounds("test_mse"), get_metric_bounds("weight_bias")
+    >>> get_metric_bounds("test_accuracy"), get_metric_bounds("test_loss"), get_metric_bounds("weight_bias")
     ((0.0, 1.0), (0.0, inf), (-inf, inf))
     """
     return get_process_catalog().get_bounds(name)
+
+
+def get_target_bounds(name: str, catalog: MetricCatalog) -> tuple[float, float]:
+    """Return the range of a target. The built-in losses are never negative, but others are, such as Poisson's."""
+    low, high = catalog.get_bounds(name)
+    is_loss = catalog.define(name).name.removeprefix("latest_") in _LOSSES
+    return -inf if is_loss else low, high
 
 
 def check_target_in_metric_range(name: str, target: float, catalog: MetricCatalog | None = None) -> str | None:
@@ -129,7 +138,7 @@ def check_target_in_metric_range(name: str, target: float, catalog: MetricCatalo
     'test_mse is never below 0, so it never reaches -1'
     >>> check_target_in_metric_range("test_accuracy", 0.9)
     """
-    low, high = (catalog or get_process_catalog()).get_bounds(name)
+    low, high = get_target_bounds(name, catalog or get_process_catalog())
     if (low, high) == (0, 1) and not low <= target <= high:
         return f"{name} is a fraction between 0 and 1, so it never reaches {target:g}"
     if target > high:

@@ -12,6 +12,7 @@ from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.target_costs import TargetCosts, group_by_setting
 from fedsim.analysis.views.target import build_target_table, plot_target_costs
 from fedsim.core import ScenarioError
+from fedsim.metrics.registry import get_target_bounds
 from fedsim.store.database import Store
 
 
@@ -24,7 +25,7 @@ def build_target_page(store: Store, ids: Sequence[str], target: str) -> dict[str
         return {"target": "", "table": None, "charts": []}
     name, value = parse_amount(target, "target", "test_accuracy=0.9")
     metric = runs.check_metric(name or runs.find_main_metric("target"), "target")
-    low, high = runs.catalog.get_bounds(metric)
+    low, high = get_target_bounds(metric, runs.catalog)
     if runs.catalog.define(metric).better is None:
         raise ScenarioError(f"target: neither higher nor lower {metric} is better; choose a score or a loss")
     if not low <= value <= high:

@@ -218,6 +218,14 @@ def test_loss_band_is_clipped_at_0(tmp_path: Path) -> None:
     assert found.curves("test_loss")["fedavg"].low[-1] == 0
 
 
+def test_a_negative_loss_keeps_its_band_and_a_linear_axis(tmp_path: Path) -> None:
+    found = compared(tmp_path, {"fedavg": [-9.0, -8.5, -8.0]}, metric="test_loss")
+    assert found.curves("test_loss")["fedavg"].low[-1] < -8.5
+    for last, is_log in ((0.05, True), (-3.0, False)):
+        curve = compute_confidence_band([(np.arange(3), np.array([2.0, 0.1, last]))])
+        assert (MetricSubplot("", {"a": curve}, "test_loss").log_y_axis_lower_limit is not None) == is_log
+
+
 def test_axes_show_whole_rounds_and_units() -> None:
     from matplotlib.figure import Figure
 

@@ -39,6 +39,9 @@ class ConfidenceBand:
 
     def clip_to_range(self, minimum: float, maximum: float) -> ConfidenceBand:
         """Return a copy whose confidence limits are clipped to a range, for example to [0, 1] for an accuracy."""
+        # A loss is clipped at 0, unless it is of a kind that can be negative.
+        if (self.mean < minimum).any():
+            minimum = -np.inf
         low, high = (np.clip(end, minimum, maximum) for end in (self.low, self.high))
         return replace(self, low=low, high=high)
 

@@ -38,10 +38,11 @@ class OutputTrial:
     read_batch: Callable[[], tuple[Tensor, Tensor]]
     run_model: Callable[[Loss], Tensor | None]
     build_module: Callable[[Loss], nn.Module]
+    last_layers: dict[int, LastLayer | None]
+    """What earlier trials have found, by the model's number of outputs."""
 
     def __post_init__(self) -> None:
         self._targets = TargetSpec.from_data(self.data)
-        self._last_layers: dict[int, LastLayer | None] = {}
 
     @property
     def has_own_model(self) -> bool:
@@ -78,7 +79,8 @@ class OutputTrial:
             return replace(declared, scale=stated or declared.scale)
         trial = Trial(output, y, lambda: self.find_last_layer(loss), lambda: self.sampled_targets)
         lists_errors = any(metric.supported_output_kinds == ("numbers",) for metric in task.metrics or ())
-        return decide_outputs(loss, self._targets, stated, trial, default="linear" if lists_errors else None)
+        with random_generators.restoring_generators(_CPU):
+            return decide_outputs(loss, self._targets, stated, trial, default="linear" if lists_errors else None)
 
     def find_last_layer(self, loss: Loss) -> LastLayer | None:
         """Return how the model ends, or None if that is unknown."""
@@ -89,12 +91,12 @@ class OutputTrial:
         if has_both_signs(output):
             return "linear"
         units = loss.count_output_units(self._targets)
-        if units not in self._last_layers:
+        if units not in self.last_layers:
             # Some models run only without gradients in evaluation mode.
             with suppress(Exception), torch.enable_grad(), random_generators.restoring_generators(_CPU):
                 output = self.build_module(loss).eval()(self.read_batch()[0].clone())
-            self._last_layers[units] = find_last_layer(output)
-        return self._last_layers[units]
+            self.last_layers[units] = find_last_layer(output)
+        return self.last_layers[units]
 
     @cached_property
     def sampled_targets(self) -> Tensor:

@@ -66,7 +66,7 @@ from fedsim.scenario import Scenario
 from fedsim.task import LearningTask, Loss, choose_default_loss
 from fedsim.task.class_options import ClassOptions, read_class_options
 from fedsim.task.default_loss import adapt_loss
-from fedsim.task.last_layer import adds_up_to_one
+from fedsim.task.last_layer import LastLayer, adds_up_to_one
 from fedsim.task.loss_detection import weighs_classes
 from fedsim.task.losses.bce import Bce, balances_positives
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -171,9 +171,7 @@ class TaskChoice:
         self._notes: list[tuple[str, str]] = []
         self._finds_class_axis = get_behaviors().finds_class_axis_of_sequences
         self._reads_scale = get_behaviors().reads_output_scale or self._given.output_scale is not None
-        self.trial = OutputTrial(
-            self.scenario.model, self.data, lambda: self.trial_batch, self.run_model, self.build_module
-        )
+        self._last_layers: dict[int, LastLayer | None] = {}
         if self._given.loss is not None and find_pytorch_loss(self._given.loss) is not None:
             output = self.run_model(TokenCrossEntropy()) if self._targets.kind == "binary labels" else None
             has_class_axis = output is not None and output.ndim == len(self._targets.shape) + 2
@@ -185,6 +183,18 @@ class TaskChoice:
         """Two examples."""
         rows = self.data.rows(np.array([self.data.num_examples.argmax()]), np.zeros((1, 2), np.int64))
         return torch.tensor(rows.x[0]), torch.tensor(rows.y[0])
+
+    @property
+    def trial(self) -> OutputTrial:
+        """What the outputs reveal. It is not kept, because a cycle of references would keep the data in memory."""
+        return OutputTrial(
+            self.scenario.model,
+            self.data,
+            lambda: self.trial_batch,
+            self.run_model,
+            self.build_module,
+            self._last_layers,
+        )
 
     def run_model(self, loss: Loss) -> Tensor | None:
         """Return the outputs on `trial_batch` of the model as it is built for this loss, or None if that fails."""

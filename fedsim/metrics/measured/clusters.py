@@ -28,7 +28,6 @@ METRICS = (
         "test loss of each cluster's model",
         "lower",
         CLUSTERS,
-        signed=True,
         title="test loss of each cluster's model",
         shown_in=DETAIL,
         model="global",

@@ -10,7 +10,5 @@ METRICS = (
     define_multi_valued_metric(
         "domain_accuracy", "1", f"accuracy {_WHERE}", "higher", ("labels",), most=1.0, shown_in=DETAIL, model="global"
     ),
-    define_multi_valued_metric(
-        "domain_loss", "1", f"loss {_WHERE}", "lower", signed=True, shown_in=("terminal",), model="global"
-    ),
+    define_multi_valued_metric("domain_loss", "1", f"loss {_WHERE}", "lower", shown_in=("terminal",), model="global"),
 )

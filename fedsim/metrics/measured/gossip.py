@@ -57,7 +57,6 @@ METRICS = (
         "mean of the test losses of the clients' own models",
         "lower",
         PEERS,
-        signed=True,
         title="test loss, mean over nodes",
         shown_in=RESULT,
     ),

@@ -38,7 +38,6 @@ _PROGRESS = (
         "1",
         "mean loss during local training, averaged over the round's participants",
         "lower",
-        signed=True,
         shown_in=("progress", "chart"),
     ),
     Metric(
@@ -46,7 +45,6 @@ _PROGRESS = (
         "1",
         "loss of the global model on the test set; for `quadratic` data, the objective",
         "lower",
-        signed=True,
         shown_in=HEADLINE,
         model="global",
     ),
