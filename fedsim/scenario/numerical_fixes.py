@@ -240,7 +240,7 @@ def _could_wait_beyond_budget(scenario: Scenario) -> bool:
 
 
 def _misread_outputs(scenario: Scenario) -> bool:
-    pytorch = find_pytorch_loss(scenario.task and scenario.task.loss)
+    pytorch = None if scenario.task is None else find_pytorch_loss(scenario.task.loss)
     if pytorch is None:
         return False
     methods = {getattr(hook, "name", None) for hook in list_all_hooks(scenario) if not hook.has_no_hooks}

@@ -340,10 +340,12 @@ class Step:
         return new if loss is self.task_loss else loss - self.task_loss + new
 
     def to_logits(self, output: Tensor) -> Tensor:
-        return self.lane.runner.outputs.to_logits(output)
+        logits: Tensor = self.lane.runner.outputs.to_logits(output)
+        return logits
 
     def from_logits(self, logits: Tensor) -> Tensor:
-        return self.lane.runner.outputs.from_logits(logits)
+        output: Tensor = self.lane.runner.outputs.from_logits(logits)
+        return output
 
     def complete(self, shared: Tensor, own: Tensor) -> Tensor:
         indices = self.lane.shared_indices
