@@ -21,7 +21,7 @@ def test_tables_name_the_other_start_and_the_mean_model(start, tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     peers = {"name": "peers", "strategy": {"name": "gossip", "initialisation": start}}
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(DIGITS | {"compare": ["fedavg", peers]}))
-    assert main(["compare", "s.yaml", "--seeds", "1", "--parallel", "1", "--out", "out"]) == 0
+    assert main(["compare", "s.yaml", "--seeds", "1", "--parallel", "1", "--out", "out", "--details"]) == 0
     for text in (capsys.readouterr().out, (tmp_path / "out/table.md").read_text()):
         words = " ".join(text.split())
         assert "mean model" in words

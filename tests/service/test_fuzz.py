@@ -29,7 +29,8 @@ OPERATIONS = [
     "GET /api/runs/{run}/clients", "GET /api/runs/{run}/export", "GET /api/runs/{run}/graph",
     "GET /api/runs/{run}/notices", "GET /api/runs/{run}/participation", "GET /api/runs/{run}/rounds",
     "GET /api/runs/{run}/rounds.csv", "GET /api/runs/{run}/scenario", "GET /api/runs/{run}/series", "GET /api/table",
-    "GET /api/target", "GET /api/trials", "GET /api/tuning", "GET /api/tuning/{study}", "GET /healthz", "GET /metrics",
+    "GET /api/target", "GET /api/trials", "GET /api/tuning", "GET /api/tuning/{study}", "GET /api/verdicts",
+    "GET /healthz", "GET /metrics",
     "POST /api/deletions", "POST /api/events", "POST /api/heartbeats", "POST /api/plans", "POST /api/tags",
 ]  # fmt: skip
 

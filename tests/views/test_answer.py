@@ -4,6 +4,7 @@ import json
 import re
 from dataclasses import replace
 from pathlib import Path
+from textwrap import wrap
 
 import numpy as np
 import pytest
@@ -225,10 +226,21 @@ def test_notes_take_three_lines_and_the_grave_ones_come_first():
     long = f"{'Fact ' * 25}; a remedy."
     assert fit_notes([long], ["Second.", "Third."], 100) == [long, "Second."]
     assert fit_notes(["One; a remedy.", "Two."], ["Minor."], 100) == ["One; a remedy.", "Two.", "Minor."]
-    fitted = fit_notes([f"Short; {'remedy ' * 20}", long, long, "Four.", "Five."], ["Minor."], 100)
-    assert fitted[0] == "Short."
-    assert [len(note) <= 98 for note in fitted] == [True] * 3
-    assert "+2" in fitted[2]
+    short, whole = fit_notes([f"Short; {'remedy ' * 20}", long, "Three.", "Four."], ["Minor."], 100)
+    assert short == "Short."
+    assert whole.count("Fact") == 25
+    assert "+2" in whole
+    (cut,) = fit_notes(["Word " * 100, "Two."], [], 100)
+    assert len(wrap(cut, 96)) == 3
+    assert "+1" in cut
+
+
+def test_an_unreliable_variance_gets_one_line():
+    keys = {"participation": {"kind": "markov", "probabilities": 0.9}}
+    result = fedsim.compare(BASE | keys, ["fedavg", "fedvarp", "fedstale"], seeds=2, parallel=1)
+    _, header, *rest = str(result).splitlines()
+    assert "unreliable" in header
+    assert sum("variance" in line.lower() for line in rest) == 1
 
 
 def test_unreliable_values_decide_nothing():

@@ -95,6 +95,9 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
 
     with Store(out.parent / "fedsim.db") as store, listening(store) as address:
         page.goto(address)
+        verdict = "No method is clearly better or worse than FedAvg."
+        assert verdict in terminal
+        expect(page.locator("#verdicts")).to_contain_text(verdict, timeout=BUSY_MS)
         convergence, variance = (page.get_by_label(f"Chart: {title}") for title in ("Convergence", "Variance"))
         expect(convergence.locator(".points:has(.point)")).to_have_count(5, timeout=BUSY_MS)
         assert read_strokes(convergence.locator(".js-line"))[-5:] == colors
@@ -127,7 +130,7 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
 
 def test_the_answer_fits_on_a_screen(study):
     assert len(study[1].splitlines()) <= 30
-    parts = ("difference to FedAvg", "tuning", "FedVARP", "initial model", "table.tex")
+    parts = ("difference to FedAvg", "tuning", "FedVARP", "No method", "table.tex")
     positions = [" ".join(study[1].split()).index(part) for part in parts]
     assert positions == sorted(positions)
 

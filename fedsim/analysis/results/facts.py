@@ -31,7 +31,7 @@ from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import WARM_START, get_probed_rule, get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
-from fedsim.metrics.limits import ISOLATION, read_limits
+from fedsim.metrics.limits import ISOLATION, SHORTFALLS, read_limits
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION, OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.missing_tenths import describe_tenth
@@ -356,7 +356,8 @@ def rank_notes(settings: Settings, metric: str) -> tuple[list[str], list[str]]:
     """Return the notes that could change the conclusion about a metric, the gravest first, and then the others."""
     doubts = (caveat for caveat in CAVEATS if caveat not in _DESCRIPTIONS)
     major = [note for caveat in doubts for note in _word_caveats(settings, [caveat], [metric, GENERAL])]
-    major += _describe_study(settings)
+    # All methods meet the same absences, so their counts come last.
+    major += sorted(_describe_study(settings), key=lambda note: any(kind.words in note for kind in SHORTFALLS))
     minor = _word_caveats(settings, _DESCRIPTIONS, [metric, GENERAL])
     if _NO_ORACLE in major:
         major.remove(_NO_ORACLE)

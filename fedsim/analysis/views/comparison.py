@@ -30,6 +30,7 @@ from fedsim.analysis.views.cells import CellText, format_difference_with_interva
 from fedsim.analysis.views.chart import Chart, ForestPlot, MetricSubplot
 from fedsim.analysis.views.clients import build_client_panels, build_client_tables
 from fedsim.analysis.views.table import (
+    NOTE_LINES,
     Table,
     add_columns,
     build_final_values_caption,
@@ -60,10 +61,7 @@ _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
 
 def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> Table:
-    """Return the one table that answers a comparison. Its first note is the verdict.
-
-    With a `width`, it has only the columns that fit, and three lines of further notes.
-    """
+    """Return the table that answers a comparison, with the verdict as its first note. A `width` makes it brief."""
     results = comparison._results
     main = comparison._main
     if main is None:
@@ -81,11 +79,12 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
         if excluded := results.describe_excluded(label):
             major.append(f"{name}: of its runs, {excluded}; the mean leaves them out.")
     definitions = [MARGIN] if paired.margins else []
-    if _UNRELIABLE_VARIANCE in columns and width:
-        major.append("The variance is unreliable for these runs, so it ranks no method; the report says why.")
-    elif columns.keys() & {"variance", _UNRELIABLE_VARIANCE}:
+    if columns.keys() & {"variance", _UNRELIABLE_VARIANCE}:
         definitions.append(describe_variance(results))
-    if width:
+    if width and _UNRELIABLE_VARIANCE in columns:
+        notes = fit_notes(major, [*definitions[:-1], *minor], width, NOTE_LINES - 1)
+        notes.append("The variance is unreliable for these runs, so it ranks no method; the report says why.")
+    elif width:
         notes = fit_notes(major, [*definitions, *minor], width)
     else:
         on_variance = list_caveats({"": results}, SAMPLING_VARIANCE, *results.runs.list_update_error())
@@ -93,6 +92,9 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
     if paired.decisions:
         notes.insert(0, state_verdict(paired, results.titles, results.define(main.metric), with_intervals=False))
     title = f"Result of {count_noun(len(comparison.seeds), 'seed')}: {table.title}"
+    if any(not decision.obstacles for decision in paired.decisions.values()):
+        gap = "\n  " if width and len(f"{title}; {INTERVALS}") > width else " "
+        title = f"{title.removesuffix(')')};{gap}{INTERVALS})"
     return replace(add_columns(table, columns), title=title, notes=tuple(notes))
 
 
@@ -105,7 +107,7 @@ def _show_decisions(table: Table, paired: Paired, results: Results, name: str) -
         difference = format_difference_with_interval(decision.shown_interval, metric) if decision else "baseline"
         rows.append((method, str(replace(format_cell(mean, metric), spread="")), difference, *seeds))
     header = ("", "mean", f"difference to {results.titles[paired.baseline]}", *table.header[2:])
-    return Table(f"{table.title.removesuffix(')')}; {INTERVALS})", header, tuple(rows))
+    return Table(table.title, header, tuple(rows))
 
 
 def _list_answer_columns(comparison: ComparisonStatistics, main: ComparisonMetric) -> dict[str, list[str]]:

@@ -118,21 +118,24 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
     return replace(table, header=(*table.header, *columns), rows=rows)
 
 
-def fit_notes(major: Sequence[str], minor: Sequence[str], width: int) -> list[str]:
-    """Return notes for at most `NOTE_LINES` lines. The `major` ones come first, and the others fill the rest."""
+def fit_notes(major: Sequence[str], minor: Sequence[str], width: int, free: int = NOTE_LINES) -> list[str]:
+    """Return notes for at most `free` lines. The `major` ones come first, and the others fill the rest."""
+    wrap_note = partial(wrap, width=width - 4, break_on_hyphens=False, placeholder=" …")
     fitted = []
-    free = NOTE_LINES
-    for index, note in enumerate([*major, *minor][:NOTE_LINES], 1):
-        more = f" (+{len(major) - index} in the report)" if index == NOTE_LINES < len(major) else ""
-        room = max(1, free - (len(major) - index)) if index <= len(major) else 1
-        wrap_note = partial(wrap, width=width - 4 - len(more), break_on_hyphens=False)
+    for index, note in enumerate([*major, *minor], 1):
+        waiting = max(0, len(major) - index)
         # A note's first clause has the fact, and later ones a remedy.
-        while len(wrap_note(note)) > room and "; " in note:
+        while len(wrap_note(note)) > max(1, free - waiting) and "; " in note:
             note = f"{note.rpartition('; ')[0]}."
-        lines = wrap_note(note, max_lines=room, placeholder=" …")
-        if free:
-            fitted.append(" ".join(lines) + more)
-            free -= len(lines)
+        needed = len(wrap_note(note))
+        if needed >= free and index <= len(major):
+            more = f" (+{waiting} in the report)" if waiting else ""
+            if len(wrap_note(note + more)) > free:
+                note = " ".join(wrap_note(note, width=width - 4 - len(more), max_lines=free))
+            return [*fitted, note + more]
+        if needed <= free:
+            fitted.append(note)
+            free -= needed
     return fitted
 
 
