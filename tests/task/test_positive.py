@@ -11,7 +11,7 @@ from fedsim.core import ScenarioError
 from fedsim.data.class_names import list_classes
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.positive_class import put_positive_second
-from fedsim.scenario import from_dict
+from fedsim.scenario import from_dict, scenario_hash
 from tests.task.helpers import IMAGES, ROWS, build
 from tests.task.imbalanced import METRICS, describe, make_activities, make_payments
 
@@ -59,6 +59,13 @@ def test_a_run_names_its_positive_class_and_doubts_the_larger_one(rare, common, 
 def test_the_warning_reaches_the_user(tmp_path, caplog):
     fedsim.run(describe(tmp_path, make_payments(), task={"loss": WEIGHTED}), out=tmp_path / "run")
     assert sum("task.positive" in text for text in caplog.messages) == 1
+
+
+@pytest.mark.parametrize("task", [{}, {"loss": WEIGHTED}], ids=str)
+def test_the_positive_class_enters_the_hash(task, tmp_path):
+    rows = make_payments(0, 1)
+    scenarios = [from_dict(describe(tmp_path, rows, task={**task, "positive": name})) for name in (None, 0, 1)]
+    assert len({scenario_hash(scenario) for scenario in scenarios}) == 3
 
 
 POOLED = {"client": None, "test_path": None, "clients": 4, "partition": {"kind": "dirichlet", "alpha": 1.0}}
