@@ -29,6 +29,7 @@ from fedsim.core import Strategy
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_display_name
+from fedsim.metrics.validity import UNDEFINED
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -80,6 +81,8 @@ class TuningCandidateResult:
     run_ids: tuple[str, ...] = field(default=(), compare=False)
     failure: str = field(default="", compare=False)
     """The cause, if a run failed for another reason than divergence."""
+    is_undefined: bool = field(default=False, compare=False)
+    """Whether a run finished, but the metric has no value for it, as the precision without a positive prediction."""
 
     @property
     def settings_text(self) -> str:
@@ -354,6 +357,8 @@ class GridSearchResults:
 def describe_verdict(tuning: GridSearchResults, label: str) -> str:
     """Return a verdict in the words of tables and figures, which name the open keys."""
     verdict = tuning.get_verdict(label)
+    if verdict == ALL_DIVERGED and tuning.best_settings_by_method[label].is_undefined:
+        return UNDEFINED
     return name_open_keys(tuning.find_open_keys(label)) if verdict == BUDGET_SPENT else verdict
 
 
@@ -408,7 +413,7 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
         return Preparation(knows)
     tuning = tuning.of_method(label)
     verdict = describe_verdict(tuning, label)
-    if verdict not in (ALL_DIVERGED, NOT_LEARNED) and (edges := tuning._find_edge_keys(label)):
+    if verdict not in (ALL_DIVERGED, NOT_LEARNED, UNDEFINED) and (edges := tuning._find_edge_keys(label)):
         verdict += f", at the edge of {', '.join(edges)}"
     if label in tuning.untried:
         verdict += ", with untried values"
@@ -435,7 +440,12 @@ def _describe_failures(points: Sequence[TuningCandidateResult]) -> Iterator[str]
 
 
 def _describe_trial(point: TuningCandidateResult, metric: Metric) -> dict[str, Any]:
-    score = "failed" if point.failure else "diverged"
     if point.has_score:
         score = choose_digits(point.mean, metric).format(point.mean)
+    elif point.failure:
+        score = "failed"
+    elif point.is_undefined:
+        score = UNDEFINED
+    else:
+        score = "diverged"
     return {"values": point.settings_text, "score": score, "runs": [*point.run_ids] or [""] * len(point.results)}

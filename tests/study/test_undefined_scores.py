@@ -73,6 +73,7 @@ def test_tuning_and_a_search_rank_an_undefined_trial_last(tmp_path, caplog, quic
     rates = {"client.lr": [1.0, 1e-6]}
     study = fedsim.compare(scenario, ["fedavg"], seeds=1, out=tmp_path / "study", parallel=1, tune=rates)
     assert study.tuning.best_settings_by_method["fedavg"].values["client.lr"] == 1e-6
+    assert "(1 undefined)" in (study.folder / "table.md").read_text()
     assert sum("undefined" in text and "trials" in text for text in caplog.messages) == 1
     search = {"search": "random", "trials": 8, "seed": [0], **rates}
     sweep = fedsim.sweep(scenario | {"sweep": search}, out=tmp_path / "sweep", parallel=1)

@@ -26,6 +26,7 @@ from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
+from fedsim.metrics.validity import UNDEFINED
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.collapse import describe_collapsed_seeds
@@ -337,7 +338,7 @@ def describe_margin(
             text = f"{100 * margin.value:.1f} points"
         return text if {*metrics} <= {margin.metric} else f"{text} ({catalog.get_title(margin.metric)})"
     preparation = method.preparation or Preparation()
-    if not preparation.trials or preparation.verdict in (ALL_DIVERGED, NOT_LEARNED):
+    if not preparation.trials or preparation.verdict in (ALL_DIVERGED, NOT_LEARNED, UNDEFINED):
         return preparation.verdict
     return UNKNOWN
 

@@ -12,6 +12,7 @@ from fedsim.analysis.results.methods import Method, Preparation, add_setting
 from fedsim.analysis.tuning import AT_CAP, GridSearchResults
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import read_catalog
+from fedsim.metrics.validity import UNDEFINED
 
 
 def _list_prepared_methods(settings: Settings) -> dict[str, Method]:
@@ -53,7 +54,7 @@ def build_choices_table(
 
 def _count_runs(one: Preparation) -> str:
     runs = sum(len(trial["runs"]) for trial in one.trials)
-    lost = Counter(trial["score"] for trial in one.trials if trial["score"] in ("diverged", "failed"))
+    lost = Counter(trial["score"] for trial in one.trials if trial["score"] in ("diverged", "failed", UNDEFINED))
     notes = [f"{count} {kind}" for kind, count in lost.items()]
     if one.trials and one.trials[0].get("ending") == AT_CAP:
         notes.insert(0, "the cap")

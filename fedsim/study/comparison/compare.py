@@ -282,8 +282,9 @@ class ComparisonPlan:
                 for label in progress.unfinished:
                     own = [trial for trial in progress.trials if trial.run.entry == label]
                     missing = next(trial.run for trial in own if trial.outcome is absent)
-                    if part.grid.budget is not None:
-                        runs += [missing] * (part.grid.count_trials(label) * part.grid.request.num_seeds - len(own))
+                    if progress.grid.budget is not None:
+                        most = progress.grid.count_trials(label) * progress.grid.request.num_seeds
+                        runs += [missing] * (most - len(own))
             runs += [run for _, run in part.plan_runs(self.seeds)]
         return runs
 

@@ -15,7 +15,7 @@ from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
 from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
-from fedsim.metrics.validity import is_measured
+from fedsim.metrics.validity import is_measured, is_undefined
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.idle_settings import find_rising_schedules
 from fedsim.study.execution.run_execution import PlannedRun
@@ -220,7 +220,8 @@ class TuningProgress:
                 runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)
                 values = self._read_values(trials, metrics[label])
                 failure = next((trial.outcome.error for trial in trials if trial.outcome.status == "failed"), "")
-                tried.append(TuningCandidateResult(label, search.name_values(point), values, runs, failure))
+                undefined = any(is_undefined(metrics[label], trial.outcome.summary) for trial in trials)
+                tried.append(TuningCandidateResult(label, search.name_values(point), values, runs, failure, undefined))
             conclusion = self._conclude(label)
             chosen[label] = search.build_candidate(conclusion.choice)
             open_keys[label] = tuple(search.keys[k] for k in conclusion.open_axes)
