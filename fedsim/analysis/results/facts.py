@@ -26,7 +26,6 @@ from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
-from fedsim.metrics.validity import UNDEFINED
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.collapse import describe_collapsed_seeds
@@ -38,6 +37,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.missing_tenths import describe_tenth
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.sampling_summary import get_section
+from fedsim.metrics.validity import UNDEFINED
 from fedsim.privacy.description import describe_units_of_epsilon
 
 GENERAL = ""

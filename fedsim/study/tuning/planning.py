@@ -30,6 +30,7 @@ from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.tuning.momentum import drop_idle_momentum, explain_no_momentum, read_momentum
 from fedsim.study.tuning.optimized_metric import remove_early_stopping_target
+from fedsim.study.tuning.searches.closing import Closing
 from fedsim.study.tuning.searches.search import Search, choose_search
 from fedsim.study.tuning.searches.space import Axis, Point, Scale, Scores, Space
 from fedsim.study.tuning.tuning_options import RATES, CandidateValues, HyperparameterTuningOptions
@@ -185,6 +186,8 @@ class TuningGrid:
     @cached_property
     def search(self) -> Search:
         """What proposes the points of every method."""
+        if self.request.aims_at_margin:
+            return Closing(self.request.until)
         return choose_search(self.request, self.request.stored_search)
 
     def count_trials(self, label: str) -> int:

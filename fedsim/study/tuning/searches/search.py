@@ -73,11 +73,7 @@ def choose_search(request: HyperparameterTuningOptions, stored: str | None) -> S
         )
     if request.budget is None:
         return load_search(GRID)
-    if request.aims_at_margin:
-        from fedsim.study.tuning.searches.closing import Closing
-
-        return Closing(request.until)
-    if stored == GRID:
+    if stored == GRID or request.aims_at_margin:
         stored = None
     return load_search(request.search or stored or DEFAULT)
 
