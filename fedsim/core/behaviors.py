@@ -92,7 +92,7 @@ class Behaviors:
         "0.12", "Under `task.ignore_index`, a row that lacks some of its labels trains on the others."
     )
     fits_without_held_out_clients: bool = since(
-        "0.12", "The clients of `evaluate.held_out` shape no scaling, imputed value or category."
+        "0.12", "The clients of `evaluate.held_out` shape no scaling, imputed value, category or class weight."
     )
 
     # Reading images and arrays

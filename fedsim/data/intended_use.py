@@ -58,9 +58,19 @@ def get_positive() -> ClassName | None:
     return (_use.get() or IntendedUse()).positive
 
 
-def list_fitting_rows(data: Partitioned) -> Ids:
-    """Return the examples that may shape the preprocessing: the training examples of the clients that train."""
+def mark_fitting_clients(num_clients: int) -> Mask | None:
+    """Return the clients that may shape the preprocessing and the loss, or None if all may."""
     mark_held_out = (_use.get() or IntendedUse()).mark_held_out
     if mark_held_out is None or not get_behaviors().fits_without_held_out_clients:
-        return data.order
-    return data.order[np.repeat(~mark_held_out(data.num_clients), data.num_examples)]
+        return None
+    return ~mark_held_out(num_clients)
+
+
+def list_rows_of_clients(data: Partitioned, clients: Mask | None) -> Ids:
+    """Return the training examples of these clients, or of all."""
+    return data.order if clients is None else data.order[np.repeat(clients, data.num_examples)]
+
+
+def list_fitting_rows(data: Partitioned) -> Ids:
+    """Return the examples that may shape the preprocessing: the training examples of the clients that train."""
+    return list_rows_of_clients(data, mark_fitting_clients(data.num_clients))

@@ -32,7 +32,7 @@ class ClassOptions:
         default=None, metadata=ADDED_LATER
     )
     """A weight for each class, as PyTorch's `weight`. A mean loss is then divided by the sum of its labels' weights.
-    `balanced` gives a class the weight n / (C * its count), from the n labels of all clients' training data."""
+    `balanced` gives a class the weight n / (C * its count), from the n labels of the clients that train."""
     label_smoothing: Annotated[float, Ge(0), Le(1)] = field(default=0.0, metadata=ADDED_LATER)
     """The share of each label that is spread evenly over all classes, as in PyTorch."""
     reads_log_probabilities: bool = field(default=False, repr=False, metadata={"internal": True})

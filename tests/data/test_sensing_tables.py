@@ -16,6 +16,7 @@ from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.reading import table_parsing
 from fedsim.data.table import Table
 from fedsim.engine.experiment import build_experiment
+from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.scenario import find_warnings, from_dict
 from fedsim.study.execution.run_execution import identify_data
@@ -227,6 +228,20 @@ def test_held_out_users_shape_nothing(keys, users):
         file.unlink()
     alone = load(training, **keys).describe_preprocessing()
     assert [found[key] for key in ("mean", "std", "features")] == [alone[key] for key in ("mean", "std", "features")]
+
+
+@pytest.mark.parametrize("release", ["0.11", "0.12"])
+@pytest.mark.parametrize(("kind", "key"), [("cross_entropy", "class_weights"), ("bce", "pos_weight")])
+def test_held_out_users_shape_balanced_weights_only_in_stored_runs(kind, key, release, users):
+    for frame, is_held_out in zip(users, IS_HELD_OUT, strict=True):
+        frame["walks"] = (frame.index < (36 if is_held_out else 8)).astype(int)
+    sections = HELD_OUT | {"task": {"loss": {"kind": kind, key: "balanced"}}}
+    with loading_saved_scenario(first_format=FORMATS[release]):
+        scenario = from_dict(describe(users, sections, label="walks", features=SENSORS))
+        choice = TaskChoice(scenario, scenario.load_data())
+    share = (4 * 8 + 2 * 36) / 240 if release == "0.11" else 8 / 40
+    expected = [(1 - share) / share] if kind == "bce" else [0.5 / (1 - share), 0.5 / share]
+    assert getattr(choice.loss, key) == pytest.approx(expected)
 
 
 def test_held_out_users_do_not_scale_the_label(users):

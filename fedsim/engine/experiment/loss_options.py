@@ -11,7 +11,9 @@ import numpy.typing as npt
 
 from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
+from fedsim.core.rng import Mask
 from fedsim.data import Partitioned
+from fedsim.data.intended_use import list_rows_of_clients
 from fedsim.data.reading.targets import map_targets, mask_ignored_targets
 from fedsim.task import Loss
 from fedsim.task.pytorch_losses import find_pytorch_loss
@@ -41,12 +43,12 @@ def mask_label_ignored_by_loss(data: Partitioned, loss: Loss | None) -> Partitio
     return replace(masked, has_masked_targets=True)
 
 
-def compute_balanced_weights(data: ClientData, num_outputs: int) -> tuple[float, ...]:
-    """Return scikit-learn's balanced weights of the classes in the training data, and 1 for any other class."""
+def compute_balanced_weights(data: ClientData, num_outputs: int, clients: Mask | None = None) -> tuple[float, ...]:
+    """Return scikit-learn's balanced weights of the classes in the clients' training data, and 1 for any other."""
     counts = np.zeros(num_outputs, np.int64)
     targets = TargetSpec.from_data(data)
     if isinstance(data, Partitioned):
-        for labels in _read_training_targets(data):
+        for labels in _read_training_targets(data, clients):
             counts += np.bincount(labels[labels != IGNORE_INDEX], minlength=num_outputs)
     elif targets.shape:
         raise ScenarioError(
@@ -54,22 +56,22 @@ def compute_balanced_weights(data: ClientData, num_outputs: int) -> tuple[float,
             "list of weights"
         )
     else:
-        counts[: data.num_classes] = data.label_counts().sum(axis=0)
+        counts[: data.num_classes] = _count_labels(data, clients)
     weights = counts.sum() / (max(1, np.count_nonzero(counts)) * counts.clip(min=1))
     return tuple(np.where(counts, weights, 1.0).tolist())
 
 
-def compute_positive_weights(data: ClientData) -> tuple[float, ...]:
+def compute_positive_weights(data: ClientData, clients: Mask | None = None) -> tuple[float, ...]:
     """Return each label's negatives per positive in the training data, or 1 if it lacks either. Masks get one."""
     targets = TargetSpec.from_data(data)
     counts = np.zeros((2, targets.size if len(targets.shape) == 1 else 1))
     if isinstance(data, Partitioned):
-        for part in _read_training_targets(data):
+        for part in _read_training_targets(data, clients):
             y = part.reshape(-1, counts.shape[1])
             # A soft target counts in part for each side.
             counts += np.sum([1 - y, y], axis=1, dtype=np.float64, where=y != IGNORE_INDEX)
     elif targets.kind == "labels":
-        counts[: data.num_classes, 0] = data.label_counts().sum(axis=0)[:2]
+        counts[: data.num_classes, 0] = _count_labels(data, clients)[:2]
     else:
         raise ScenarioError(
             "task.loss.pos_weight: `balanced` cannot count such targets if they are generated on demand; give a number"
@@ -78,7 +80,13 @@ def compute_positive_weights(data: ClientData) -> tuple[float, ...]:
     return tuple(np.divide(negatives, positives, out=np.ones(len(positives)), where=counts.all(axis=0)).tolist())
 
 
-def _read_training_targets(data: Partitioned) -> Iterator[npt.NDArray[Any]]:
+def _count_labels(data: ClientData, clients: Mask | None) -> npt.NDArray[Any]:
+    counts = data.label_counts()
+    return np.asarray((counts if clients is None else counts[clients]).sum(axis=0))
+
+
+def _read_training_targets(data: Partitioned, clients: Mask | None) -> Iterator[npt.NDArray[Any]]:
+    rows = list_rows_of_clients(data, clients)
     size = max(1, _COUNTED_LABELS // TargetSpec.from_data(data).size)
-    for first in range(0, len(data.order), size):
-        yield np.asarray(data.y[data.order[first : first + size]])
+    for first in range(0, len(rows), size):
+        yield np.asarray(data.y[rows[first : first + size]])

@@ -24,6 +24,7 @@ from fedsim.core.outputs import Outputs
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned
 from fedsim.data.class_names import list_classes
+from fedsim.data.intended_use import mark_fitting_clients
 from fedsim.data.reading.target_doubts import (
     explain_doubtful_classes,
     explain_doubtful_ignore_index,
@@ -63,6 +64,7 @@ from fedsim.models.modules.building import build_model
 from fedsim.models.modules.input_output_hooks import pass_on_whole_output, unpack_dict_inputs
 from fedsim.plugins.errors import PluginError
 from fedsim.scenario import Scenario
+from fedsim.scenario.data_use import reading_data_for
 from fedsim.task import LearningTask, Loss, choose_default_loss
 from fedsim.task.class_options import ClassOptions, read_class_options
 from fedsim.task.default_loss import adapt_loss
@@ -169,6 +171,8 @@ class TaskChoice:
         self._targets = TargetSpec.from_data(self.data)
         self._outputs: dict[int, Tensor | None] = {}
         self._notes: list[tuple[str, str]] = []
+        with reading_data_for(self.scenario.task, self.scenario.evaluate.held_out, self.scenario.seed):
+            self._fitting_clients = mark_fitting_clients(self.data.num_clients)
         self._finds_class_axis = get_behaviors().finds_class_axis_of_sequences
         self._reads_scale = get_behaviors().reads_output_scale or self._given.output_scale is not None
         self._last_layers: dict[int, LastLayer | None] = {}
@@ -288,7 +292,7 @@ class TaskChoice:
     def _fitted_loss(self) -> Loss:
         loss = self._adapt_loss()
         if isinstance(loss, Bce) and balances_positives(loss) and self._targets.num_classes <= 2:
-            loss = replace(loss, pos_weight=compute_positive_weights(self.data))
+            loss = replace(loss, pos_weight=compute_positive_weights(self.data, self._fitting_clients))
         if self._reads_scale:
             loss = self.trial.choose_width(loss)
         if not isinstance(loss, ClassOptions) or loss.class_weights != "balanced" or self._targets.is_regression:
@@ -298,7 +302,7 @@ class TaskChoice:
         if (output := self.run_model(loss)) is not None:
             axes = find_class_axes(output.shape, self.trial_batch[1].shape, self._class_axis)
             count = max(count, output.shape[axes[0] if axes else -1])
-        changes: dict[str, Any] = {"class_weights": compute_balanced_weights(self.data, count)}
+        changes: dict[str, Any] = {"class_weights": compute_balanced_weights(self.data, count, self._fitting_clients)}
         return replace(loss, **changes)
 
     def _adapt_loss(self) -> Loss:

@@ -18,6 +18,7 @@ from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_cl
 from fedsim.plugins.hook_collection import BorrowedHooks
 from fedsim.scenario.checks.idle_settings import find_empty_shares, walk_scenario
 from fedsim.scenario.client_hooks import list_all_hooks
+from fedsim.task.class_options import read_class_options
 
 log = logging.getLogger("fedsim")
 
@@ -53,11 +54,12 @@ def list_stored_run_warnings(experiment: Experiment) -> list[str]:
 def _find_old_preprocessing(experiment: Experiment) -> Iterator[str]:
     scenario = experiment.scenario
     data = read_data_traits(scenario.data)
-    is_fitted = data.normalise == "channel" or data.missing == "impute"
+    options = {} if scenario.task is None else read_class_options(scenario.task.loss)
+    is_fitted = data.normalise == "channel" or data.missing == "impute" or options.get("class_weights") == "balanced"
     if is_fitted and scenario.evaluate.held_out is not None and not experiment.behaviors.fits_without_held_out_clients:
         yield (
-            "this run began before release 0.12, and its held-out clients shaped the scaling or the imputed values, "
-            "so their scores may be too good; a new run leaves them out"
+            "this run began before release 0.12, and its held-out clients shaped the scaling, the imputed values or "
+            "the class weights, so their scores may be too good; a new run leaves them out"
         )
 
 

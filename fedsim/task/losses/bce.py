@@ -29,7 +29,7 @@ class Bce(ElementwiseLoss):
         default=None, metadata=ADDED_LATER
     )
     """The factor of the term -y log s(output), as in PyTorch: one number, or one for each label of an example.
-    `balanced` gives each label its negatives divided by its positives, in all clients' training data."""
+    `balanced` gives each label its negatives divided by its positives, among the clients that train."""
 
     model_output_kind: ClassVar[OutputKind] = "yes or no"
     default_metric_names: ClassVar[tuple[str, ...]] = ("accuracy",)
