@@ -46,7 +46,7 @@ NOISY = "noise"
 PLATEAU = "plateau"
 MOMENTUM = "strategy.server_optimizer.momentum"
 _OPEN_ENDINGS = {
-    AT_CAP: "the cap on its runs ended its tuning; a larger `tune.budget` continues it",
+    AT_CAP: "the cap on runs ended the tuning; a larger `tune.budget` with `tune.until` continues it",
     NOISY: "its trials are too noisy for a smaller tuning margin; raise `tune.seeds` or `validation`, not the budget",
     PLATEAU: "its tuning margin is unknown, because the trials near its choice score alike or did not finish",
 }

@@ -141,3 +141,8 @@ def test_a_method_whose_trials_score_alike_has_no_margin(tmp_path):
     study = fedsim.compare(scenario, parallel=1, out=tmp_path / "study")
     assert study.tuning.margins["flat"] is None is not study.tuning.margins["lead"]
     assert "given settings" in " ".join(str(study).split())
+
+
+def test_the_flag_for_a_grid_says_how_to_ask_for_auto():
+    with pytest.raises(ScenarioError, match="--set tune=auto"):
+        read_tuning_request(from_dict(TINY), ["auto"])

@@ -59,7 +59,7 @@ def test_a_smaller_until_or_a_larger_cap_continues_the_same_runs():
     for budget in range(1, len(whole), 3):
         conclusion, _, runs = close(score, None, budget=budget)
         assert runs == whole[:budget]
-        assert budget == 1 or conclusion.ending == "cap"
+        assert conclusion.ending == "cap"
 
 
 def test_noise_that_no_budget_can_remove_is_named():

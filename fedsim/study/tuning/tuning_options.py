@@ -124,6 +124,8 @@ def _parse_tune_options(options: Sequence[str]) -> CandidateValues:
     candidates: dict[str, tuple[Any, ...]] = {}
     for option in options:
         key, equals, text = (part.strip() for part in option.partition("="))
+        if option == "auto":
+            raise ScenarioError("--tune: takes KEY=VALUE,...; for a search, write --set tune=auto")
         if not equals or not key or not text:
             raise ScenarioError(
                 f"--tune: write KEY=VALUE,..., for instance client.lr=0.01,0.1; got {format_value(option)}"

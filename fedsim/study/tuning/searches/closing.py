@@ -81,10 +81,12 @@ class Closing(Climb):
         small = measure_small_gain(scale, fit)
         conclusion = super().conclude(_stop_idle_halving(space, scores, fit, small), scores, scale)
         margin = self.measure_margin(space, scores, conclusion.choice, scale)
-        if margin is None:
-            ending = PLATEAU
-        elif self._continue(space, scores, scale):
+        # Only the cap keeps a single point from having a margin.
+        could_close = margin is not None or len(scores) == 1
+        if could_close and self._continue(space, scores, scale):
             ending = AT_CAP
+        elif margin is None:
+            ending = PLATEAU
         elif self.until is None or self._is_closed(margin, small):
             ending = CLOSED
         else:
