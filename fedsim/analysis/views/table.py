@@ -121,7 +121,7 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
 def fit_notes(major: Sequence[str], minor: Sequence[str], width: int, free: int = NOTE_LINES) -> list[str]:
     """Return notes for at most `free` lines. The `major` ones come first, and the others fill the rest."""
     wrap_note = partial(wrap, width=width - 4, break_on_hyphens=False, placeholder=" …")
-    fitted = []
+    fitted: list[str] = []
     for index, note in enumerate([*major, *minor], 1):
         waiting = max(0, len(major) - index)
         # A note's first clause has the fact, and later ones a remedy.
