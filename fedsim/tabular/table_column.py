@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -12,6 +12,8 @@ from fedsim.tabular.numbers import DecimalMark, Mask, NumberParser, Vector, norm
 from fedsim.tabular.text_column import TextColumn
 
 _BOOLEANS = {"false": 0.0, "true": 1.0}
+SPREADSHEET_BOOLEANS = {"true": True, "false": False, "wahr": True, "falsch": False, "vrai": True, "faux": False}
+"""As spreadsheets write them in English, German and French."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,16 @@ class TableColumn:
         values = np.concatenate([self.values, other.values])
         is_text = np.concatenate([self.is_text, other.is_text])
         return TableColumn(self.name, values, is_text, self.cells.concatenate(other.cells), self.decimal_mark)
+
+
+def read_spreadsheet_booleans(column: TableColumn) -> TableColumn:
+    """Read words such as WAHR as 1 or 0 in a column that must hold numbers. Elsewhere, they are categories."""
+    if not column.is_text.any():
+        return column
+    texts, codes = column.cells.factorize()
+    booleans = np.array([SPREADSHEET_BOOLEANS.get(text.strip().lower(), np.nan) for text in texts], float)[codes]
+    values = np.where(column.is_text, booleans, column.values)
+    return replace(column, values=values, is_text=column.is_text & np.isnan(booleans))
 
 
 def has_final_semicolons(cells: TableCells) -> bool:

@@ -299,3 +299,17 @@ def test_a_study_parses_a_large_table_once(users, monkeypatch):
     scenario = describe(users, UNKNOWN | {"compare": ["fedavg", "fedvarp"]}, label=LABELS)
     fedsim.compare(scenario, seeds=3, parallel=1)
     assert len(calls) == 1
+
+
+@pytest.mark.parametrize("keys", [ONE_HOT, {"label": LABELS}])
+def test_german_booleans_are_labels(keys, users):
+    users[0].loc[0, LABELS] = np.nan
+    expected = load(users, **keys).y
+    for frame in users[:5]:
+        frame[LABELS] = frame[LABELS].map({1: "WAHR", 0: "FALSCH"}.get)
+    np.testing.assert_equal(load(users, **keys).y, expected)
+
+
+def test_german_booleans_remain_the_classes_of_a_single_label(users):
+    users = [frame.assign(sits=np.where(frame["label:sitting"], "WAHR", "FALSCH")) for frame in users]
+    assert load(users, label="sits", features=SENSORS).values.tolist() == ["FALSCH", "WAHR"]

@@ -41,6 +41,7 @@ from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text
 from fedsim.tabular.skipped_rows import SUMMARY_NAME
+from fedsim.tabular.table_column import read_spreadsheet_booleans
 from fedsim.tabular.text_column import TextColumn
 
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
@@ -465,13 +466,15 @@ class TableParser:
     def _parse_labels(self, indices: Sequence[int]) -> list[LabelColumn]:
         columns = [self._read_values(index) for index in indices]
         if self.has_one_hot_label:
-            return [self._parse_label(self._merge_one_hot_columns(columns))]
+            return [self._parse_label(self._merge_one_hot_columns([*map(read_spreadsheet_booleans, columns)]))]
         if len(columns) < 2:
             return list(map(self._parse_label, columns))
         labels = []
         for position, column in enumerate(columns):
             # `rename_labels` applies to the first column: a time of 2 is not the event 2.
             is_renamed = position == 0 and bool(self.rename_labels)
+            if not is_renamed:
+                column = read_spreadsheet_booleans(column)
             label = self._parse_label(column) if is_renamed else LabelColumn(column.name, column.values)
             if label.texts is not None or (column.is_text.any() and not is_renamed):
                 row = int(column.is_text.argmax())
@@ -488,7 +491,7 @@ class TableParser:
             if is_wrong.any():
                 row = int(is_wrong.argmax())
                 cell = f"{_quote_cell_for_message(column, row)} in {self._describe_row_location(row)}"
-                advice = "correct the cell, or add it to `missing_values`"
+                advice = "write 1 for yes and 0 for no; only if the cell means unknown, add it to `missing_values`"
                 raise ColumnError(
                     "one_hot_label", f"the column {column.name!r} needs 0 or 1, but holds {cell}; {advice}"
                 )

@@ -33,11 +33,9 @@ from fedsim.tabular.skipped_rows import (
     warn_about_reading,
     warn_once,
 )
+from fedsim.tabular.table_column import SPREADSHEET_BOOLEANS
 
-_WORDS = {
-    **dict.fromkeys(("true", "t", "yes", "wahr", "vrai"), True),
-    **dict.fromkeys(("false", "f", "no", "falsch", "faux"), False),
-}
+_WORDS = {**SPREADSHEET_BOOLEANS, "t": True, "yes": True, "f": False, "no": False}
 _CLIENT_COLUMN = re.compile("(client|device|node|site|user)([ _-]?(id|name))?|id|name", re.IGNORECASE)
 
 
