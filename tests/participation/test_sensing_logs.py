@@ -218,3 +218,63 @@ def test_files_that_are_saved_again_read_alike(form, folder):
     for file in folder.iterdir():
         SAVED_AGAIN[form](pd.read_csv(file), Path("users", file.stem))
     np.testing.assert_equal(read(Path("users")), read(folder))
+
+
+def write_heartbeats(form, step_s=60):
+    return "device;time\n" + "".join(f"{k};{form(1440000000 + step_s * row)}\n" for k in (0, 1) for row in range(400))
+
+
+@pytest.mark.parametrize(
+    "form", ["{:.5E}".format, "{:.2E}".format, "{:g}".format, lambda time: f"{1000 * time:.5E}".replace(".", ",")]
+)
+def test_rounded_unix_times_are_refused(form):
+    with pytest.raises(ScenarioError, match=r"log\.csv:2.*rounded"):
+        list_cohorts(write_heartbeats(form), 2, timeout_s=600)
+
+
+@pytest.mark.parametrize("header", ["device,start,end", "device,time,state"])
+def test_rounding_is_the_cause_if_nobody_is_online(header):
+    last = ["1.44E+09"] * 3 if "end" in header else [1, 0, 1]
+    with pytest.raises(ScenarioError, match="rounded") as caught:
+        list_cohorts(header + "".join(f"\n0,1.44E+09,{cell}" for cell in last), 1)
+    assert "initially" not in str(caught.value)
+
+
+def test_one_rounded_file_of_a_folder_is_named():
+    Path("log").mkdir()
+    for device, form in enumerate(["d", ".5E"]):
+        Path(f"log/{device}.csv").write_text("time\n" + "".join(f"{1440000000 + k:{form}}\n" for k in range(9)))
+    with pytest.raises(ScenarioError, match=r"1\.csv:2.*rounded"):
+        list_cohorts(None, 2, file="log", timeout_s=600)
+
+
+@pytest.mark.parametrize(
+    ("form", "step_s", "is_doubted"), [(".9E", 60, False), (".18e", 60, False), (".9g", 60, False), (".6E", 1000, True)]
+)
+def test_exact_times_in_scientific_notation_are_read(form, step_s, is_doubted, caplog):
+    expected = list_cohorts(write_heartbeats(str, step_s), 2, timeout_s=30)
+    assert list_cohorts(write_heartbeats(lambda time: format(time, form), step_s), 2, timeout_s=30) == expected
+    assert ("rounded" in caplog.text) == is_doubted
+
+
+@pytest.mark.slow
+def test_a_stored_run_with_rounded_times_resumes(monkeypatch):
+    scenario = describe(write_heartbeats("{:.5E}".format), 2, timeout_s=600)
+    with monkeypatch.context() as unchecked:
+        unchecked.setattr(log, "is_loading_saved_scenario", lambda: True)
+        fedsim.run(scenario, out="short")
+        whole = fedsim.run(scenario | {"rounds": 8}, out="whole").summary
+    assert fedsim.resume("short", rounds=8).summary["params_sha256"] == whole["params_sha256"]
+    with pytest.raises(ScenarioError, match="rounded"):
+        fedsim.run(scenario, out="new")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("how", "cells", "other"), [("any", "nan,", 1), ("all", "1,", 1), ("any", ",", 0)])
+def test_a_device_without_any_state_is_named(how, cells, other, caplog):
+    text = f"device,time,a,b\n0,0,1,1\n1,0,{cells}\n2,0,{other},{other}\n0,20000,1,1\n"
+    fedsim.run(describe(text, 3, columns={"state": {how: ["a", "b"]}}))
+    on_reading, on_training = [line for line in caplog.messages if "1 device ('1')" in line]
+    assert "columns.state" in on_reading
+    assert "never train" in on_training
+    assert ("busier" in on_training) == (other == 0)

@@ -8,11 +8,13 @@ import numpy as np
 
 from fedsim.core.client_names import UNKNOWN
 from fedsim.core.contracts import Vector
+from fedsim.core.rng import Mask
 from fedsim.engine.round.feature import AnyRecord, RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.limits import OFFLINE_CLIENTS
 from fedsim.metrics.summary_types import Summary
 from fedsim.participation.traces.alignment import hardly_overlap
+from fedsim.participation.traces.doubts import describe_missing_states
 from fedsim.participation.traces.nesting import PlacedTrace, find_traces
 
 
@@ -55,7 +57,10 @@ class WarnOfUnusedClients(RoundFeature):
             if rounds := range(one.rounds.start, min(one.rounds.stop, last_round + 1)):
                 is_seen = one.trace.find_seen(rounds, self._estimate_needed_seconds(one, round))
                 is_unused[one.ids[~is_seen & (one.ids != UNKNOWN)]] = True
-        is_unused = is_unused[population.training_clients]
+        trains = np.zeros_like(is_unused)
+        trains[population.training_clients] = True
+        without_state = self._find_clients_without_state(is_unused & trains)
+        is_unused = is_unused[trains]
         # A run without any participant has its own warning.
         if len(is_unused) < 5 * is_unused.sum() and not is_unused.all():
             has_dropouts = any(one.trace.dropouts for one in self._traces)
@@ -68,11 +73,26 @@ class WarnOfUnusedClients(RoundFeature):
                 remedy = (
                     "the devices' logs hardly overlap, and `participation.align: day` or `week` starts them together"
                 )
+            if without_state:
+                missing = describe_missing_states([*dict.fromkeys(without_state.values())])
+                remedy = missing if len(without_state) == is_unused.sum() else f"{missing}; for the others, {remedy}"
             self.loop.warn_of_whole_run(
                 OFFLINE_CLIENTS,
                 f"participation: warning: {is_unused.sum()} of {len(is_unused)} clients never train, because in all "
                 f"{last_round} rounds of the trace they are {cause}; {remedy}; `fedsim participation` shows the log",
             )
+
+    def _find_clients_without_state(self, is_unused: Mask) -> dict[int, str]:
+        """Return the unused clients whose device has only missing states, each with that device's name."""
+        found = {}
+        for one in self._traces:
+            trace = one.trace
+            is_empty = np.diff(trace.sessions.offsets)[trace.devices] == 0
+            for place in np.flatnonzero(is_empty & np.isin(trace.devices, trace.log.without_state)):
+                client = int(one.ids[trace.clients[place]])
+                if client != UNKNOWN and is_unused[client]:
+                    found[client] = trace.log.names[trace.devices[place]]
+        return found
 
     def _estimate_needed_seconds(self, one: PlacedTrace, round: int) -> float | Vector:
         environment = self.loop.environment

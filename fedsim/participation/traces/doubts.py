@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.core.rng import Mask
+from fedsim.core.wording import count_noun, join_names_for_message
 from fedsim.participation.traces.options import DAY_S
 from fedsim.participation.traces.sessions import Rows
 from fedsim.participation.traces.table import LogTable
@@ -79,6 +80,13 @@ def describe_similar_names(names: Sequence[str]) -> str | None:
         if other != name:
             return f"{other[:40]!r} and {name[:40]!r} count as two devices; if they are one, spell them alike"
     return None
+
+
+def describe_missing_states(names: Sequence[str]) -> str:
+    """Name the devices whose state is missing in all their rows."""
+    devices = f"{count_noun(len(names), 'device')} ({join_names_for_message(repr(name[:40]) for name in names)})"
+    remedy = "fill in the values, or choose other columns in `columns.state`"
+    return f"the state is missing in every row of {devices}, which counts as offline; {remedy}"
 
 
 def describe_silence(names: Sequence[str], spans: Rows, is_online: Mask) -> str | None:

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core import ScenarioError
+from fedsim.core import Problem, ScenarioError
 from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import InputFile, hash_input_file
-from fedsim.core.config.saved_scenarios import get_behaviors
+from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.doubts import describe_silence
 from fedsim.participation.traces.durations import DurationUnit
@@ -39,6 +39,7 @@ class DeviceLog:
     periods_s : for FedScale's file, the seconds after which each device repeats.
     duration_units : how the column of durations was read, if there is one.
     align : the period by whose multiples the devices have been moved, if any.
+    without_state : the devices whose state is missing in every row.
     """
 
     path: Path
@@ -53,12 +54,15 @@ class DeviceLog:
     periods_s: Vector | None = None
     duration_units: tuple[DurationUnit, ...] = ()
     align: Alignment | None = None
+    without_state: tuple[int, ...] = ()
 
 
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
     """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
     content = "".join(str(file) + hash_file(file) for file in list_log_files(path))
-    log, doubts = _read_log(path.absolute(), format, content, get_behaviors())
+    log, doubts, rounding = _read_log(path.absolute(), format, content, get_behaviors())
+    if rounding is not None and not is_loading_saved_scenario():
+        raise ScenarioError([rounding])
     for doubt in doubts:
         warn_about_reading(log.path, doubt)
     return log
@@ -73,7 +77,9 @@ def hash_file(path: Path) -> str:
 
 
 @lru_cache(maxsize=16)
-def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors) -> tuple[DeviceLog, list[str]]:
+def _read_log(
+    path: Path, format: LogFormat, content: str, behaviors: Behaviors
+) -> tuple[DeviceLog, list[str], Problem | None]:
     rows = read_rows(path, format)
     devices = rows.devices
     start = rows.start
@@ -107,6 +113,8 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
         end = np.append(end, first_rows)
     sessions = Sessions.merge(len(rows.names), devices, start, end)
     if not len(sessions.start_s):
+        if rows.rounding is not None:
+            raise ScenarioError([rows.rounding])
         causes = "; ".join([*rows.doubts, "check `columns`, `online` and `initially`"])
         raise ReadError(path, f"no device is online for any time; {causes}")
     row_lines = np.zeros_like(rows.devices) if path.is_dir() else rows.origins.lines
@@ -125,8 +133,9 @@ def _read_log(path: Path, format: LogFormat, content: str, behaviors: Behaviors)
         last_line=int(row_lines[last_row]),
         duration_units=rows.duration_units,
         align=format.align,
+        without_state=rows.without_state,
     )
-    return log, rows.doubts
+    return log, rows.doubts, rows.rounding
 
 
 def _close_sessions(rows: LogRows, end: Vector, last_s: float) -> Iterator[str]:

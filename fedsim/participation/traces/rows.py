@@ -19,7 +19,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 from fedsim.participation.traces.alignment import find_shifts
 from fedsim.participation.traces.columns import find_usual_columns, is_plain_header
-from fedsim.participation.traces.doubts import describe_similar_names, describe_unused_dates
+from fedsim.participation.traces.doubts import describe_missing_states, describe_similar_names, describe_unused_dates
 from fedsim.participation.traces.durations import (
     DurationUnit,
     explain_wrong_duration,
@@ -27,6 +27,7 @@ from fedsim.participation.traces.durations import (
     read_durations,
 )
 from fedsim.participation.traces.options import Alignment, LogFormat, StateColumns
+from fedsim.participation.traces.rounded_times import find_rounded_times
 from fedsim.participation.traces.table import LogTable, RowOrigins
 from fedsim.tabular.durations import UNIT_NAMES, UNIT_S, find_unit
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
@@ -99,7 +100,10 @@ class LogClock:
 
 @dataclass(frozen=True, eq=False)
 class LogRows:
-    """The rows of a log. `end` is None unless they are sessions, and NaN where a session has no end."""
+    """The rows of a log. `end` is None unless they are sessions, and NaN where a session has no end.
+
+    `without_state` has the devices that missing values keep offline. `rounding` is an error only for new runs.
+    """
 
     names: tuple[str, ...]
     devices: Ids
@@ -110,6 +114,8 @@ class LogRows:
     clock: LogClock
     doubts: list[str]
     duration_units: tuple[DurationUnit, ...]
+    without_state: tuple[int, ...]
+    rounding: Problem | None
 
 
 def read_rows(path: Path, format: LogFormat) -> LogRows:
@@ -130,7 +136,10 @@ class _Reader:
     def read(self) -> LogRows:
         self._check_shape()
         names, devices = self._read_devices()
-        is_online = self._read_states()
+        is_online, has_state = self._read_states(devices)
+        without_state = tuple(np.flatnonzero(~has_state).tolist())
+        if without_state:
+            self.doubts.append(describe_missing_states([names[device] for device in without_state]))
         times, clock = self._read_times(devices)
         if self.format.align is not None:
             times, clock = _align(times, devices, clock, self.format.align)
@@ -145,6 +154,9 @@ class _Reader:
         else:
             role = "time" if "time" in self.roles else "start"
             self._reject(np.isnan(start), role, lambda cell: f"{cell!r} is no time; fill it in, or remove the row")
+        rounding, doubt = find_rounded_times(self.table, devices, start, end)
+        if doubt is not None:
+            self.doubts.append(doubt)
         units: tuple[DurationUnit, ...] = ()
         if "duration" in self.roles:
             durations = read_durations(self.table, self.format)
@@ -153,7 +165,9 @@ class _Reader:
             end = (start + durations.seconds).round(6)
             units = durations.units
         raise_if_file_has_problems(self.table.path, self.problems)
-        return LogRows(names, devices, start, end, is_online, self.origins, clock, self.doubts, units)
+        return LogRows(
+            names, devices, start, end, is_online, self.origins, clock, self.doubts, units, without_state, rounding
+        )
 
     def _fill_starts(self, start: Vector) -> None:
         if len(rows := np.flatnonzero(np.isnan(start))):
@@ -224,7 +238,8 @@ class _Reader:
             self.doubts.append(similar)
         return names, devices
 
-    def _read_states(self) -> Mask:
+    def _read_states(self, devices: Ids) -> tuple[Mask, Mask]:
+        """Mark the rows that are online, and the devices that have the values which a state needs."""
         if "state" not in self.roles:
             if self.is_plain:
                 for index in find_usual_columns(self.table.first.names, "state"):
@@ -233,15 +248,23 @@ class _Reader:
                     self.doubts.append(
                         f"the column {name} is ignored, so every row of the trace means online; {remedy}"
                     )
-            return np.ones(len(self.origins.lines), bool)
+            return np.ones(len(devices), bool), np.ones(devices.max() + 1, bool)
         columns = [self.table.get_cells("state", part).factorize() for part in range(len(self.roles["state"]))]
         if self.format.online is not None:
             self._question_online(self.format.online, [*dict.fromkeys(one for cells, _ in columns for one in cells)])
         votes = [self._read_state_column(part, *column) for part, column in enumerate(columns)]
         several = self.format.columns.state
         needs_all = isinstance(several, StateColumns) and several.all is not None
-        is_online: Mask = np.all(votes, axis=0) if needs_all else np.any(votes, axis=0)
-        return is_online
+        combine = np.logical_and if needs_all else np.logical_or
+        has_values = [np.bincount(devices, self._mark_values(cells)[codes]) > 0 for cells, codes in columns]
+        return combine.reduce(votes), combine.reduce(has_values)
+
+    def _mark_values(self, written: Sequence[str]) -> Mask:
+        missing = MISSING_VALUE_TEXTS
+        if self.format.online is not None:
+            # Beside a state such as "wifi", "none" is a state too.
+            missing = missing - {"none", *map(_fold_state, self.format.online)}
+        return np.array([_fold_state(state) not in missing for state in written], bool)
 
     def _read_state_column(self, part: int, written: Sequence[str], codes: Ids) -> Mask:
         states = list(map(_fold_state, written))
