@@ -78,8 +78,9 @@ def upload_run_files(checkpoint: RemoteCheckpointFolder, folder: Path, inputs: S
                 path = locate_file(folder, file)
                 if passwords and file in (SCENARIO_FILE, METADATA_FILE):
                     text = path.read_text("utf-8")
-                    for masked, address in passwords.items():
-                        text = text.replace(address, masked)
+                    # One token may begin with another.
+                    for address in sorted(passwords, key=len, reverse=True):
+                        text = text.replace(address, hide_address_password(address))
                     archive.writestr(file, text)
                 elif path.is_file():
                     archive.write(path, file)

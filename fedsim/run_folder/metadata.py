@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -27,6 +29,7 @@ from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
 from fedsim.scenario.passwords import (
+    choose_first_passwords,
     find_addresses_in_files,
     list_addresses_to_keep,
     list_masked_addresses,
@@ -34,6 +37,8 @@ from fedsim.scenario.passwords import (
 )
 from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write
+
+log = logging.getLogger("fedsim")
 
 KERNEL_RULES = 2
 """Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
@@ -113,19 +118,31 @@ def hide_new_passwords(scenario: Scenario, folder: Path) -> Scenario:
     hidden = hide_scenario_passwords(scenario)
     if hidden is scenario:
         return scenario
-    return hide_scenario_passwords(scenario, but=find_addresses_in_files([folder / SCENARIO_FILE]).values())
+    return hide_scenario_passwords(scenario, but=find_addresses_in_files([folder / SCENARIO_FILE]))
 
 
 def keep_passwords(folder: Path, scenario: Scenario, *, is_new: bool = True) -> None:
     """Keep the passwords of the run in a folder that a resume would find in no file."""
     addresses = list_addresses_to_keep(to_mapping(scenario))
-    if not is_new:
+    if is_new:
+        _warn_of_equal_masks(addresses)
+    else:
         # Whoever passes a password to `resume` in a variable may not want it on the disk.
         addresses = [address for address in addresses if address not in os.environ.values()]
     if addresses:
         metadata = RunMetadata.read(folder)
-        found = find_addresses_in_files(metadata._list_scenario_files(folder))
+        found = choose_first_passwords(find_addresses_in_files(metadata._list_scenario_files(folder)))
         keep_addresses(metadata.run, [address for address in addresses if address not in found.values()])
+
+
+def _warn_of_equal_masks(addresses: Sequence[str]) -> None:
+    for masked, count in Counter(map(hide_address_password, dict.fromkeys(addresses))).items():
+        if count > 1:
+            text = "`resume`, `branch` and `verify` would give all of them the same one"
+            remedy = "make the addresses differ in another part too"
+            log.warning(
+                "%s: %d options differ only in their password or token, and %s; %s", masked, count, text, remedy
+            )
 
 
 @dataclass(frozen=True)

@@ -92,7 +92,7 @@ class PreviousRun:
         return self.planned_rounds if was_last else None
 
 
-def explain_missing_passwords(folder: Path, overrides: Overrides = ()) -> str:
+def explain_missing_passwords(folder: Path, overrides: Overrides = (), command: str = "resume") -> str:
     """Say how to pass the passwords that a run's plugins would lack, if any. No plugin is loaded for this."""
     missing = []
     # `read_previous_run` reports a damaged folder.
@@ -102,9 +102,15 @@ def explain_missing_passwords(folder: Path, overrides: Overrides = ()) -> str:
         missing = list_missing_plugin_addresses(read_settings(folder))
     return "\n".join(
         f"{folder}: your code needs the password or token of {address} and you have no copy on this machine; put the "
-        f"whole address into any environment variable, as in ADDRESS='...' fedsim resume {folder}"
+        f"whole address into any environment variable, as in ADDRESS='...' fedsim {command} {folder}"
         for address in missing
     )
+
+
+def require_passwords(folder: Path, command: str, overrides: Overrides = ()) -> None:
+    """Raise ScenarioError if a run's plugins would lack a password."""
+    if problem := explain_missing_passwords(folder, overrides, command):
+        raise ScenarioError(problem)
 
 
 def read_previous_run(folder: Path) -> PreviousRun:

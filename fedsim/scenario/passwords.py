@@ -87,21 +87,25 @@ def _drop_databases_and_trackers(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {**settings, "metrics": custom}
 
 
-def find_addresses_in_files(files: Iterable[Path]) -> dict[str, str]:
-    """Return each masked address with its password from the first scenario file, or base file, that has it."""
-    found: dict[str, str] = {}
+def find_addresses_in_files(files: Iterable[Path]) -> list[str]:
+    """Return the addresses with passwords in scenario files, each followed by those of its base files."""
     seen: set[Path] = set()
-    for file in files:
-        for address in _read_addresses(file, seen):
-            if (hidden := hide_address_password(address)) != address:
-                found.setdefault(hidden, address)
-    return found
+    addresses = (address for file in files for address in _read_addresses(file, seen))
+    return [address for address in addresses if hide_address_password(address) != address]
+
+
+def choose_first_passwords(addresses: Iterable[str]) -> dict[str, str]:
+    """Return each masked address with the first of its passwords."""
+    first: dict[str, str] = {}
+    for address in addresses:
+        first.setdefault(hide_address_password(address), address)
+    return first
 
 
 def read_passwords(masked: Iterable[str], files: Iterable[Path]) -> None:
     """Remember the passwords of these addresses from the first scenario file, or base file, that has them."""
     wanted = {address for address in masked if restore_password(address, reads_environment=False) == address}
-    for hidden, address in find_addresses_in_files(files if wanted else ()).items():
+    for hidden, address in choose_first_passwords(find_addresses_in_files(files if wanted else ())).items():
         if hidden in wanted:
             remember_password(address)
 

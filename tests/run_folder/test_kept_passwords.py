@@ -36,6 +36,7 @@ from fedsim.strategies.fedavg import FedAvg
 @dataclass(frozen=True, kw_only=True)
 class Mine(FedAvg):
     source: str = ""
+    other: str = ""
 
     def __post_init__(self):
         assert "***" not in self.source
@@ -135,6 +136,47 @@ def test_elsewhere_resume_stops_before_training_and_says_how_to_pass_the_token(m
     monkeypatch.setenv("ANY_NAME", ADDRESS)
     assert resume(3) == ADDRESS
     assert find_secret() == find_secret("state") == []
+
+
+@pytest.mark.parametrize("words", ["verify runs/a", "verify runs/a --replay-scalars", "branch runs/a --set rounds=3"])
+def test_branch_and_verify_stop_for_a_missing_token(words, capsys):
+    start().unlink()
+    assert call(words) == 2
+    assert f"fedsim {words.split()[0]} runs/a" in capsys.readouterr().err
+    assert not Path("used.txt").exists()
+
+
+def test_a_branch_takes_a_missing_token_from_python():
+    start().unlink()
+    addresses._given.clear()
+    Path("used.txt").unlink()
+    fedsim.branch("runs/a", rounds=3, strategy__source=ADDRESS)
+    assert Path("used.txt").read_text() == ADDRESS
+
+
+def test_two_tokens_of_one_address_get_a_warning_and_stay_in_a_folder_of_0_10(tmp_path, caplog):
+    strategy = f'strategy={{name: ./mine.py:Mine, source: "{ADDRESS}", other: "{ADDRESS}-second"}}'
+    assert main(["run", "s.yaml", "--set", strategy, "--out", "runs/a"]) == 0
+    assert "differ only" in caplog.text
+    assert SECRET not in caplog.text
+    shutil.rmtree("state")
+    for file in (Path("runs/a/scenario.yaml"), Path("runs/a/.run.json")):
+        text = file.read_text().replace("token=***", f"token={SECRET}", 1)
+        file.write_text(text.replace("token=***", f"token={SECRET}-second"))
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 9, "first_format": 9}))
+    assert resume(3) == resume(4) == ADDRESS
+    assert f"{SECRET}-second" in Path("runs/a/scenario.yaml").read_text()
+    checkpoint = RemoteCheckpointFolder(f"memory://{tmp_path.name}/run/round-00000001")
+    upload_run_files(checkpoint, Path("runs/a"), [])
+    _, files = read_newest_run_archive(checkpoint.parent, [checkpoint])
+    assert b"-second" not in b"".join(files.values())
+
+
+def test_a_folder_without_a_run_gets_no_advice_to_overwrite(capsys):
+    Path("mine").mkdir()
+    Path("mine/error.log").write_text("mine")
+    assert call("run s.yaml --out mine") == 2
+    assert "add --overwrite" not in capsys.readouterr().err
 
 
 def test_a_variable_renews_a_kept_token(monkeypatch):

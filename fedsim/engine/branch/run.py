@@ -40,6 +40,7 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.simulator import pack_cohort_bits
 from fedsim.run_folder.copies import copy_metadata, copy_rounds
 from fedsim.run_folder.formats.branch import BranchPoint
+from fedsim.run_folder.previous_run import require_passwords
 from fedsim.run_folder.reader import RunRecord
 from fedsim.scenario import STUDY_SECTIONS, Scenario, find_warnings, override, scenario_hash, slugify
 from fedsim.scenario.raw_scenario import DICT_FILE_NAME, Overrides
@@ -65,6 +66,7 @@ def execute_branch(
     if result := call_in_worker(source, call, objects=overrides, sinks=sinks, note=note):
         return result
     mkl_branches = adopt_stored_branch(source)
+    require_passwords(source, "branch", overrides)
     parent = Parent.read(source, note)
     for line in explain_missed_branch(mkl_branches):
         note(line)

@@ -80,11 +80,12 @@ def check_out_folder(out: str | Path, *, overwrite: bool, inputs: Sequence[Hashe
                 raise ScenarioError(
                     f"{file}: is an input of the run, and --overwrite would delete it; choose another --out"
                 )
-    if is_used and not overwrite:
-        raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     holds_run = has_scenario(path) and was_begun_by_fedsim(path)
     if is_used and not holds_run and not was_cut_off_at_start(path):
-        raise ScenarioError(f"--out {path}: the folder contains no run, and --overwrite replaces only runs")
+        text = "the folder is not empty and contains no run; choose another, because --overwrite replaces only runs"
+        raise ScenarioError(f"--out {path}: {text}")
+    if is_used and not overwrite:
+        raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     require_free_names(path, find_user_files(path))
     return path
 

@@ -45,7 +45,7 @@ from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
-from fedsim.run_folder.previous_run import read_previous_run
+from fedsim.run_folder.previous_run import read_previous_run, require_passwords
 from fedsim.run_folder.state import read_run_id, require_scenario
 from fedsim.run_folder.user_files import find_user_files
 from fedsim.run_folder.writer import RunFolder
@@ -146,6 +146,7 @@ def _rerun_rounds_and_compare(
     folder: Path, rounds: int | None, signals: StopSignals | None
 ) -> ReproducibilityCheckResult:
     mkl_branches = adopt_stored_branch(folder)
+    require_passwords(folder, "verify")
     past = read_previous_run(folder)
     if not requires_deterministic_gpu_kernels(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")

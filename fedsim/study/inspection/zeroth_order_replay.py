@@ -25,7 +25,7 @@ from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.scalars import read_scalars_sent_by_clients
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.mkl_branches import get_driver_branch
-from fedsim.run_folder.previous_run import read_previous_run
+from fedsim.run_folder.previous_run import read_previous_run, require_passwords
 from fedsim.server.model_average import move_average
 from fedsim.study.inspection.verify import ReproducibilityCheckResult, SavedRunState, excuse_other_branch
 
@@ -45,6 +45,7 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
     if delegated := call_in_worker(folder, partial(replay, path, rounds)):
         return delegated
     mkl_branches = adopt_stored_branch(folder)
+    require_passwords(folder, "verify")
     past = read_previous_run(folder)
     summary = read_summary(folder)
     if not past.scenario.client.work.sends_scalars:
