@@ -2,6 +2,7 @@
 
 import json
 from io import StringIO
+from pathlib import Path
 
 import pandas as pd
 import pytest
@@ -150,7 +151,24 @@ def test_explain_tunes_as_compare_does_and_leaves_the_metric_of_the_study(scenar
     assert read_choices() == {("", "")}
     compared = fedsim.compare(keys, out="study", parallel=1, metric="test_f1_macro", target="0.3")
     assert all(entry.outcome.was_reused for entry in compared.entries)
-    for metric, used in ((None, "test_f1_macro"), ("test_accuracy", "test_accuracy")):
-        assert fedsim.explain(keys, out="study", parallel=1, metric=metric).measure.metric == used
-        assert read_tuned_metrics("study") == {used}
+
+    def read_results():
+        files = [path for pattern in ("comparison.*", "table.*", "tuning.*") for path in Path("study").glob(pattern)]
+        return {path: path.read_bytes() for path in files}, fedsim.table("study", format="md"), read_plan(Path("study"))
+
+    before = read_results()
+    for metric, used in (("test_loss", "test_loss"), (None, "test_f1_macro")):
+        again = fedsim.explain(keys, out="study", parallel=1, metric=metric)
+        assert (again.measure.metric, again.folder) == (used, compared.folder)
+        assert read_results() == before
         assert read_choices() == {("test_f1_macro", "test_f1_macro=0.3")}
+    (apart,) = Path("study/schedules").glob("tuned-for-*")
+    assert read_tuned_metrics(apart) == {"test_loss"}
+
+
+def test_a_branch_may_change_the_score(scenario):
+    fedsim.run(scenario(), out="run")
+    branch = fedsim.branch("run", out="branch", rounds=6, **{"task.score": "recall"})
+    whole = fedsim.run(scenario(rounds=6, task={"score": "recall"}), out="whole")
+    assert branch.summary["score"] == "test_recall"
+    assert branch.final["test_recall"] == whole.final["test_recall"]

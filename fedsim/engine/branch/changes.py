@@ -25,7 +25,7 @@ from fedsim.strategies.fedsteer import FedSteer
 Kind = Literal["outside training", "rate", "steps", "availability", "rule"]
 
 ANY_VALUE: Mapping[Kind, str] = {
-    "outside training": r"name|rounds|metrics|checkpoint|stop|on_divergence|on_client_error|task\.metrics"
+    "outside training": r"name|rounds|metrics|checkpoint|stop|on_divergence|on_client_error|task\.(metrics|score)"
     r"|engine|evaluate(?!\.held_out)",
     "rate": r"client\.(lr|lr_decay|schedule)",
     "steps": r"(groups\..+\.)?client\.local_(steps|epochs)",

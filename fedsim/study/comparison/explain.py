@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
+import csv
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
+from fedsim.analysis.comparison_files import JSON_FILE
+from fedsim.analysis.comparison_grid import SETTINGS_FOLDER
 from fedsim.analysis.explanation import IGNORED_STOPS, Explanation, collect_explanation, write_explanation_files
 from fedsim.analysis.results.study_plan import read_plan
 from fedsim.analysis.run_result import NOT_RUN, RunResult
+from fedsim.analysis.tuning import TUNING_FILE
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
-from fedsim.scenario import Scenario, add_source_locations
+from fedsim.scenario import Scenario, add_source_locations, slugify
 from fedsim.study.comparison.compare import open_comparison, parse_target_metric_value, plan_comparison, run_comparison
 from fedsim.study.comparison.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
 from fedsim.study.comparison.study_progress import StudyProgress
-from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.study.execution.run_execution import PlannedRun, open_study_folder
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.score_choice import tune_for
 from fedsim.study.tuning.optimized_metric import check_ranked_metric
@@ -48,11 +52,18 @@ def explain(
     """Train on all schedules, and write the table and the figure. `fedsim.explain` describes the arguments."""
     study_metric, study_target = _read_study_choices(out)
     metric = _check_and_choose_metric(scenario, seeds, last, metric, study_metric)
-    tune = tune_for(metric, tune or read_tuning_request(scenario))
+    request = tune or read_tuning_request(scenario)
+    tune = tune_for(metric, request)
     schedules = [SHUFFLED_ROUNDS, SHUFFLED_CLIENTS]
     if full:
         schedules.append(FULL)
-    with open_comparison(scenario, "explain", seeds, out, tune, metric=metric) as (study, folder):
+    with ExitStack() as stack:
+        home = None
+        if tune is not None and _would_retune(out, tune, tune_for(study_metric or None, request)):
+            # New trials and runs would replace those behind the comparison's tables.
+            home = stack.enter_context(open_study_folder(out, ""))
+            out = home / SCHEDULES_FOLDER / f"tuned-for-{slugify(tune.metric or 'default')}"
+        study, folder = stack.enter_context(open_comparison(scenario, "explain", seeds, out, tune, metric=metric))
         # The study's plan is written again, and keeps the metric and the target that `compare` gave it.
         target = parse_target_metric_value(study_target) if study_target else None
         study = replace(study, metric=study_metric or None, target=target)
@@ -65,6 +76,8 @@ def explain(
         ignores_stops = any(stop is not None and stop.metric is not None for stop in stops)
         if ignores_stops:
             runner.report(IGNORED_STOPS)
+        if home is not None:
+            runner.report(f"the comparison stays as it is; the tuning for this metric and its runs go to {folder}")
         runner.report("training on the actual schedule")
         actual = run_comparison(study, runner, last, [metric] if metric else [], None)
         actual = {label: replace(one, requested_target=None, _requested_metric=metric) for label, one in actual.items()}
@@ -73,7 +86,7 @@ def explain(
             part.setting.name: _run_shuffles(actual[part.setting.label], part.scenarios, schedules, runner)
             for part in study.parts
         }
-        explanation = collect_explanation(scenario.name, folder, settings, metric)
+        explanation = collect_explanation(scenario.name, home or folder, settings, metric)
         explanation = replace(explanation, _ignores_stops=ignores_stops)
         write_explanation_files(explanation)
         return explanation
@@ -86,6 +99,27 @@ def _read_study_choices(out: str | Path | None) -> tuple[str, str]:
     with suppress(OSError, ValueError):
         entries = {} if out is None else read_plan(resolve_path(out))
     return next(((entry.metric, entry.target) for entry in entries.values() if entry.is_current), ("", ""))
+
+
+def _would_retune(
+    out: str | Path | None, tune: HyperparameterTuningOptions, study_tune: HyperparameterTuningOptions | None
+) -> bool:
+    """Return whether a folder holds a comparison that was not tuned for the metric of `tune`."""
+    if out is None or tune == study_tune:
+        return False
+    results: list[Path] = []
+    # Opening the folder reports an invalid path.
+    with suppress(OSError, ValueError):
+        folder = resolve_path(out)
+        results = [*folder.glob(JSON_FILE), *folder.glob(f"{SETTINGS_FOLDER}/*/{JSON_FILE}")]
+    # `tune` may name the metric that the comparison took by default.
+    return any(_read_tuned_metrics(path.with_name(TUNING_FILE)) != {tune.metric} for path in results)
+
+
+def _read_tuned_metrics(path: Path) -> set[str]:
+    with suppress(OSError, ValueError, KeyError, csv.Error), path.open(encoding="utf-8", newline="") as file:
+        return {row["metric"] for row in csv.DictReader(file)}
+    return set()
 
 
 def _check_and_choose_metric(
