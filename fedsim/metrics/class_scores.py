@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.core.wording import join_names_for_message
+from fedsim.core.wording import MAX_LISTED_NAMES
 from fedsim.metrics.summary_types import Summary
 from fedsim.task.metrics.rates import divide_counts
 
@@ -67,8 +67,18 @@ class ClassScores:
         return divide_counts(self.correct, self.predicted)
 
 
-def describe_never_predicted(summary: Summary) -> str:
-    """Name the classes of the test set that the final model never predicts."""
+def list_never_predicted(summary: Summary) -> list[str]:
+    """Return the classes of the test set that the final model never predicts."""
     section = summary.get(CLASSES)
     names = section.get(NEVER_PREDICTED) if isinstance(section, Mapping) else None
-    return join_names_for_message(names) if isinstance(names, list) and names else ""
+    return [*map(str, names)] if isinstance(names, list) else []
+
+
+def name_classes(names: Sequence[str], most: int = MAX_LISTED_NAMES) -> str:
+    """Name the first classes, and count the others.
+
+    >>> name_classes("abcde", 3), name_classes("abc", 3)
+    ('a, b, c and 2 more', 'a, b, c')
+    """
+    text = ", ".join(names[:most])
+    return f"{text} and {len(names) - most:,} more" if len(names) > most else text

@@ -4,9 +4,12 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import yaml
 
 import fedsim
 from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.views.comparison import build_answer
+from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.store.run_folders import read_row
 from tests.task.helpers import ROWS, train
@@ -33,8 +36,9 @@ def test_a_client_without_positives_is_left_out_or_counts_as_zero_with_a_warning
 def test_a_label_without_positives_counts_as_zero_with_a_warning(tmp_path):
     y = (ROWS[:, :3] > [0, 0, 9]).astype(int)
     run = train(tmp_path, ROWS, y, task={"metrics": ["f1_macro", "recall"]})
-    assert run.final["test_f1_macro"] <= 2 / 3 < run.final["test_recall"]
-    assert "f1_macro" in run.summary["limits"]["no_positives"]
+    assert run.final["test_f1_macro"] <= 2 / 3
+    assert run.final["test_recall"] <= 2 / 3
+    assert "f1_macro, recall" in run.summary["limits"]["no_positives"]
 
 
 def test_a_precision_that_loses_its_value_does_not_keep_an_earlier_one(tmp_path):
@@ -88,8 +92,30 @@ def test_two_definitions_of_f1_are_not_ranked(metric, tmp_path, quick_studies):
     study = fedsim.compare(scenario, seeds=2, out=tmp_path / "study", parallel=1)
     is_mixed = metric == "f1"
     assert ("f1_binary" in str(study)) == is_mixed
+    assert any(note.endswith("f1_macro.") for note in build_answer(study, 80).notes) == is_mixed
     assert fedsim.table(study.folder)[f"test_{metric}", "best"].any() != is_mixed
     rows = [read_row(str(entry.outcome.folder)) for entry in study.entries]
     stored = [replace(row, summary={**row.summary, "definitions": None}) for row in rows]
     assert len(RunSet(None, stored).find_doubts(f"test_{metric}")) == 4 * is_mixed
     assert not RunSet(None, stored[::2]).find_doubts(f"test_{metric}")
+
+
+def test_a_comparison_names_the_classes_that_a_method_never_predicts(tmp_path, quick_studies):
+    blind = {"name": "blind", "strategy": "fedavg", "task": {"loss": BLIND}}
+    balanced = {"loss": {"kind": "cross_entropy", "class_weights": [1, 8]}}
+    scenario = describe(tmp_path, PAYMENTS, task=balanced, rounds=20, compare=["fedavg", blind])
+    study = fedsim.compare(scenario, seeds=2, out=tmp_path / "study", parallel=1)
+    (note,) = (note for note in build_answer(study, 80).notes if "never predicts" in note)
+    assert note.startswith("blind")
+    assert "theft" in note
+
+
+@pytest.mark.parametrize("command", ["run", "sweep"])
+def test_progress_lines_call_a_score_undefined(command, tmp_path, capsys):
+    keys = {"sweep": {"client.lr": [0.1]}} if command == "sweep" else {}
+    path = tmp_path / "rare.yaml"
+    path.write_text(yaml.safe_dump(describe(tmp_path, PAYMENTS, LEGIT, task={"score": "recall"}, **keys)), "utf-8")
+    assert main([command, str(path), "--out", str(tmp_path / "out")]) == 0
+    text = "".join(capsys.readouterr())
+    assert "test recall undefined" in text
+    assert "nan" not in text.split()

@@ -31,14 +31,15 @@ def score_with_scikit_learn(logits, y):
         warnings.simplefilter("ignore")
         if y.ndim == 2:
             labels = [score_with_scikit_learn(logits[:, [k]], y[:, k]) for k in range(y.shape[1])]
-            return pd.DataFrame(labels).mean().to_dict()
+            frame = pd.DataFrame(labels)[(y >= 0).any(0)]
+            return frame.fillna({"recall": 0, "precision": 0}).mean().to_dict()
         logits, y = logits[y >= 0].astype(float), y[y >= 0]
         if not len(y):
             return dict.fromkeys(METRICS, np.nan)
         scores = softmax(np.hstack([0 * logits, logits]) if logits.shape[1] == 1 else logits, axis=1)
         predicted = scores.argmax(1)
         classes = [1] if scores.shape[1] == 2 else range(scores.shape[1])
-        options = {"labels": classes, "average": "macro", "zero_division": np.nan}
+        options = {"average": "binary", "zero_division": np.nan} if scores.shape[1] == 2 else {"average": "macro"}
         precision, recall, *_ = precision_recall_fscore_support(y, predicted, **options)
         average = np.mean([average_precision_score(y == k, scores[:, k]) for k in classes if k in y])
         return dict(zip(METRICS, (balanced_accuracy_score(y, predicted), recall, precision, average), strict=True))

@@ -106,7 +106,7 @@ def test_the_classes_are_those_of_the_saved_model(keys, tmp_path):
 
 def test_clustered_models_are_averaged_as_in_the_test_score(tmp_path):
     run = fedsim.run(draw_run("many classes", 0, strategy={"name": "ifca", "clusters": 2})[0], out=tmp_path / "run")
-    assert run.classes.recall.mean() == pytest.approx(run.final["test_recall"])
+    assert run.classes.recall.mean() == pytest.approx(run.final["test_balanced_accuracy"])
 
 
 def test_a_resumed_run_has_the_same_classes(tmp_path):
@@ -142,6 +142,8 @@ def test_a_class_of_absent_clients_is_named_and_drawn_first_without_a_further_pa
     assert run.summary["classes"]["never_predicted"] == ["running"]
     lines = format_run_result(None, RunEnded(run=run.id, status="completed", summary=run.summary))
     assert any(line.endswith("running") for line in lines)
+    many = {"classes": {"never_predicted": [*range(200)]}}
+    assert "188 more" in format_run_result(None, RunEnded(run=run.id, status="completed", summary=many))[-1]
     with Store(run.store) as store:
         (chart,) = (one for one in build_run_page(store, run.id, Drawing())["charts"] if "class" in one["title"])
     ordered = classes.sort_values("training_share")

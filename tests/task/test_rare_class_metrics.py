@@ -5,6 +5,7 @@ from functools import reduce
 import numpy as np
 import pytest
 import torch
+from sklearn.metrics import precision_recall_fscore_support
 
 import fedsim
 from fedsim.core import TargetSpec
@@ -50,6 +51,19 @@ def test_metrics_equal_scikit_learn_at_any_batch_size(kind):
             values = {one.name: one.value(reduce(one.add, own)) for one, own in zip(metrics, parts, strict=True)}
             assert values == pytest.approx(due, abs=1e-6, nan_ok=True)
     assert undefined or kind in ("many classes", "labels")
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.UndefinedMetricWarning")
+@pytest.mark.parametrize("has_labels", [False, True])
+def test_macro_averages_equal_the_default_call_of_scikit_learn(has_labels):
+    # Class 1 is never predicted, class 2 is only predicted, and class 3 is neither seen nor predicted.
+    y, predicted = np.array([0, 0, 0, 1]), np.array([0, 0, 2, 0])
+    logits = torch.tensor(2 * np.eye(4)[predicted] - 1)
+    if has_labels:
+        y, predicted = np.eye(4)[y], np.eye(4)[predicted]
+    metrics = map(find_builtin_metric, ["precision", "recall"])
+    values = [metric.value(metric.measure(logits, torch.tensor(y))) for metric in metrics]
+    assert values == pytest.approx(precision_recall_fscore_support(y, predicted, average="macro")[:2])
 
 
 def test_average_precision_of_outputs_that_are_not_numbers_is_undefined():

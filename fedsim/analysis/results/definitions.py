@@ -40,8 +40,9 @@ def find_mixed_definitions(runs: Sequence[_Run], metric: str) -> dict[str, str]:
         if any(text.startswith(f"{POSITIVES} ") for text in found):
             found.discard(POSITIVES)
         if len(found) > 1:
-            advice = "measure f1_binary or f1_macro" if MACRO in found else "give all entries one `task.positive`"
-            reason = f"{advice}, since {name} scores {' in some runs, and '.join(sorted(found))} in others"
+            reason = "positive classes differ; set one `task.positive`"
+            if MACRO in found:
+                reason = f"{name} has two meanings; use f1_binary or f1_macro"
             doubts |= dict.fromkeys(definitions, reason)
     return doubts
 

@@ -28,6 +28,7 @@ from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.class_scores import list_never_predicted, name_classes
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.metrics.doubts import WARM_START, get_probed_rule, get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
@@ -112,6 +113,19 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
         ends = {seed: (values[0] if rounds[0] == 0 else nan, final[seed]) for seed, (rounds, values) in curves.items()}
         if text := describe_collapsed_seeds(metric, ends, results.runs.catalog):
             yield f"{results.get_title(metric)} {text}"
+
+
+def _never_predicted(results: Results, label: str, metric: str) -> Iterator[str]:
+    if metric != GENERAL:
+        return
+    by_seed = [list_never_predicted(summary) for summary in results.summaries[label]]
+    seeds = Counter(name for names in by_seed for name in names)
+    # Classes that every seed misses are the graver fact.
+    if always := [name for name, count in seeds.items() if count == len(by_seed)]:
+        yield f"the final model never predicts {name_classes(always, 3)}"
+    elif seeds:
+        names = name_classes([name for name, _ in seeds.most_common()], 3)
+        yield f"on some seeds, the final model never predicts {names}"
 
 
 def _own_models(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -295,6 +309,7 @@ CAVEATS = (
     _marked_probe,
     _missing_probe,
     _empty_model,
+    _never_predicted,
     _limits_of_tuning,
     _gossip_start,
 )

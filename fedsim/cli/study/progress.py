@@ -31,8 +31,10 @@ def print_run_outcome(label: str, outcome: RunResult, *, on_validation: bool = F
     """Print a run's label, status and final metrics on one line."""
     from fedsim.metrics.main_metric import mark_training_score
     from fedsim.metrics.registry import get_display_name
+    from fedsim.metrics.sinks.console import format_score
 
-    final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.main_metrics.items())
+    values = {**outcome.final, **outcome.main_metrics}
+    final = "  ".join(f"{get_display_name(name)} {format_score(name, values)}" for name in outcome.main_metrics)
     if any(mark_training_score(name, [outcome.summary]) for name in outcome.main_metrics):
         final += " (clients are scored on training examples)"
     if on_validation:

@@ -31,6 +31,7 @@ from fedsim.task.metrics.f1_binary import F1Binary
 from fedsim.task.metrics.f1_macro import F1Macro
 from fedsim.task.metrics.precision import Precision
 from fedsim.task.metrics.rates import RateMetric
+from fedsim.task.metrics.recall import Recall
 
 
 @dataclass
@@ -117,9 +118,10 @@ def _find_missing_positives(experiment: Experiment) -> Iterator[tuple[str, str]]
         return
     if is_binary:
         affected = list_one_sided_metrics(task, experiment.task_choice.outputs)
+        f1_types = (F1, F1Binary, F1Macro)
+        zeros = [one.name for one in task.metrics or () if one.name in affected and type(one) in f1_types]
     else:
-        affected = [metric.name for metric in task.metrics or () if type(metric) in (F1, F1Macro)]
-    zeros = [one.name for one in task.metrics or () if one.name in affected and type(one) in (F1, F1Binary, F1Macro)]
+        affected = zeros = [one.name for one in task.metrics or () if type(one) in (F1, F1Macro, Precision, Recall)]
     if not affected:
         return
     (lacks,) = _lack_positives(data.test.y[:], np.array([0]))
@@ -140,7 +142,7 @@ def _find_missing_positives(experiment: Experiment) -> Iterator[tuple[str, str]]
                 "clients_without_positives",
                 f"{count:,} of {len(clients):,} scored clients have no {example}, which counts as 0 in their "
                 f"{evaluation.evaluator.metric.name} and lowers the clients' mean and worst tenth; `task.score: "
-                "average_precision` or `recall` leaves such a score out",
+                "average_precision` leaves such a score out",
             )
 
 

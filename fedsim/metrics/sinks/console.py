@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.core.wording import pluralize
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
-from fedsim.metrics.class_scores import describe_never_predicted
+from fedsim.metrics.class_scores import list_never_predicted, name_classes
 from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
@@ -22,7 +22,7 @@ from fedsim.metrics.missing_tenths import describe_missing_tenths
 from fedsim.metrics.registration import BUILT_IN
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.summary_types import Summary
+from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.metrics.tenths import collect_tenths, is_tenth
 from fedsim.metrics.validity import NOT_MEASURED, UNDEFINED, is_global_model_untrained, is_measured, is_undefined
 from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
@@ -166,13 +166,13 @@ class ConsoleSink(Sink):
             if self.is_global_model_untrained and metric.model == "global":
                 continue
             if name in values and name not in parts and is_shown(metric, "progress"):
-                parts[name] = f"{metric.display_name} {values[name]:{forms.get(name, '<8.4g')}}"
+                parts[name] = f"{metric.display_name} {format_score(name, values, forms.get(name, '<8.4g'))}"
         if self.is_global_model_untrained:
             for name in values:
                 if name.startswith("personal_") and name.endswith("_mean"):
-                    parts["personal"] = f"{self.catalog.get_title(name)} {values[name]:.4g}"
+                    parts["personal"] = f"{self.catalog.get_title(name)} {format_score(name, values)}"
         elif self.score is not None and self.score in values and self.score not in parts:
-            parts[self.score] = f"{self.catalog.get_title(self.score)} {values[self.score]:<6.4g}"
+            parts[self.score] = f"{self.catalog.get_title(self.score)} {format_score(self.score, values, '<6.4g')}"
         if len(self._round_times) == 2:
             (first, began), (reached, now) = self._round_times
             if now > began and first < reached:
@@ -274,8 +274,8 @@ def format_run_result(
     kind = "personal" if detail is _DETAIL_IF_PRIVATE else "client"
     if tenths := describe_missing_tenths(kind, end.summary.get("judged") or {}, final):
         table["tenths without a score"] = tenths
-    if missed := describe_never_predicted(end.summary):
-        table["never predicted"] = missed
+    if missed := list_never_predicted(end.summary):
+        table["never predicted"] = name_classes(missed)
     if leak := end.summary.get(WARM_START, {}).get("unreliable"):
         table["scores"] = f"unreliable: {leak}"
     if baseline := describe_naive_forecast(end.summary.get(FORECAST)):
@@ -322,6 +322,11 @@ def format_run_result(
     if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten_text(table["run"], max(MIN_RUN_WIDTH, TERMINAL_WIDTH - len("    ") - width))
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()] + _format_tenths(final, catalog)
+
+
+def format_score(name: str, values: Mapping[str, float], form: str = ".4g") -> str:
+    """Format one of an evaluation's values for a progress line."""
+    return UNDEFINED if is_undefined(name, as_summary({"final": values})) else format(values[name], form)
 
 
 def _format_final(name: str, value: float, summary: Summary) -> str:

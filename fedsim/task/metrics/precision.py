@@ -6,15 +6,15 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fedsim.task.metric import BatchStatistics
-from fedsim.task.metrics.rates import RateMetric, average_defined, divide_counts
+from fedsim.task.metrics.rates import RateMetric, average_rates
 
 
 @dataclass(frozen=True, kw_only=True)
 class Precision(RateMetric):
-    """The precision, TP / (TP + FP), like scikit-learn's `precision_score` with `zero_division=np.nan`.
+    """The precision, TP / (TP + FP), like scikit-learn's `precision_score`.
 
-    With two classes, it scores the positive one. Otherwise it is the mean over the classes or labels that are
-    predicted, so a model loses nothing for a class that it never predicts.
+    With two classes, it scores the positive one. Otherwise it is the mean over the labels, or over the classes that
+    occur or are predicted. In that mean, one that is never predicted counts as 0.
     """
 
     kind: Literal["precision"] = "precision"
@@ -23,6 +23,6 @@ class Precision(RateMetric):
     )
 
     def value(self, totals: BatchStatistics) -> float:
-        """Return the mean precision, or NaN without a positive prediction."""
-        correct, predicted, _ = totals
-        return average_defined(divide_counts(correct, predicted))
+        """Return the precision. That of the positive class is NaN if it is never predicted."""
+        correct, predicted, _, members = totals
+        return average_rates(correct, predicted, members)

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 
 from fedsim.core.contracts import Vector
+from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, to_float_arrays
 from fedsim.task.metrics.f1 import count_positives_by_class
 
 if TYPE_CHECKING:
@@ -26,10 +27,17 @@ class RateMetric(TaskMetric):
     supported_output_kinds: ClassVar[tuple[OutputKind, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
-        """Count for each class or label. Of two classes, only the positive one counts."""
-        counts = count_positives_by_class(output, y)[:3]
-        is_binary = has_single_labels(output, y) and len(counts[0]) == 2
-        return tuple(count[1:] for count in counts) if is_binary else counts
+        """Count for each class or label. Of two classes, only the positive one counts.
+
+        A fourth array is positive for the members of a macro average, as scikit-learn chooses them: the classes that
+        occur or are predicted, or the labels with a known target.
+        """
+        correct, predicted, actual = count_positives_by_class(output, y)[:3]
+        if not has_single_labels(output, y):
+            return correct, predicted, actual, *to_float_arrays((y != IGNORE_INDEX).reshape(len(y), -1).sum(0))
+        if len(correct) == 2:
+            return correct[1:], predicted[1:], actual[1:], np.zeros(1)
+        return correct, predicted, actual, predicted + actual
 
 
 def has_single_labels(output: Tensor, y: Tensor) -> bool:
@@ -41,6 +49,11 @@ def divide_counts(part: Vector, whole: Vector) -> Vector:
     """Return the ratios, with NaN where the whole is 0."""
     ratios: Vector = np.divide(part, whole, out=np.full(np.shape(part), nan), where=whole > 0)
     return ratios
+
+
+def average_rates(part: Vector, whole: Vector, members: Vector) -> float:
+    """Return the mean ratio. Where the whole is 0, a member of a macro average counts as 0, and others are left out."""
+    return average_defined(np.where((whole == 0) & (members > 0), 0.0, divide_counts(part, whole)))
 
 
 def average_defined(values: Vector) -> float:

@@ -6,14 +6,15 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from fedsim.task.metric import BatchStatistics
-from fedsim.task.metrics.rates import RateMetric, average_defined, divide_counts
+from fedsim.task.metrics.rates import RateMetric, average_rates
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recall(RateMetric):
-    """The recall, TP / (TP + FN), like scikit-learn's `recall_score` with `zero_division=np.nan`.
+    """The recall, TP / (TP + FN), like scikit-learn's `recall_score`.
 
-    With two classes, it scores the positive one. Otherwise it is the mean over the classes or labels that occur.
+    With two classes, it scores the positive one. Otherwise it is the mean over the labels, or over the classes that
+    occur or are predicted. In that mean, one without examples counts as 0.
     """
 
     kind: Literal["recall"] = "recall"
@@ -22,6 +23,6 @@ class Recall(RateMetric):
     )
 
     def value(self, totals: BatchStatistics) -> float:
-        """Return the mean recall, or NaN without a positive example."""
-        correct, _, actual = totals
-        return average_defined(divide_counts(correct, actual))
+        """Return the recall. That of the positive class is NaN if it has no example."""
+        correct, _, actual, members = totals
+        return average_rates(correct, actual, members)
