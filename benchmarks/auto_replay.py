@@ -9,7 +9,8 @@
 - The *loss* is always in points of test accuracy: that of the lattice's best point, less the choice's.
 - The *gain* of momentum is the best point's accuracy, less that of the best point without momentum. A search keeps the
   share of it by which its choice beats that of `auto` without momentum.
-- A start at 0.875 stands for `fedavgm`'s 0.9.
+- A start at 0.875 stands for `fedavgm`'s 0.9. The rule that such a start tries no momentum once was added after
+  the lattice that is held out had been replayed.
 - On the lattice on which 0.9 harms, a smaller momentum still gains. The row `only harms` was therefore added after
   the recording. It leaves out the horizons 2 and 4, so that each momentum stands for four times its horizon.
 """

@@ -423,7 +423,7 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
         trials[0]["ending"] = ending
         # Without this note, FedAvg with momentum would pass for FedAvg.
         if tuning.choices[label].get(MOMENTUM):
-            caveats.append("tuning gave it server momentum")
+            caveats.append("the tuned settings include server momentum")
     if ending in _OPEN_ENDINGS:
         caveats.append(_OPEN_ENDINGS[ending])
     return Preparation(knows, tuning.selection_metric_text, verdict, trials, tuple(caveats))

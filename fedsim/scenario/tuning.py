@@ -25,9 +25,9 @@ class Tuning:
     """The most training runs that a method gets. A search spends them on `client.lr`, `strategy.server_lr` and the keys
     of `grid` and `entries`. `auto` chooses this cap and `until`; `tune: auto` is short for it. With null, exactly the
     values of `grid` are tried, unless `until` or `momentum` is set, which then get the cap of `auto`."""
-    until: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    until: Annotated[float, Gt(0)] | Literal["auto"] | None = field(default=None, metadata=ADDED_LATER)
     """End a method's search once its tuning margin is at most this, in the metric's unit: 0.01 is a point of
-    accuracy."""
+    accuracy. `auto` is the amount that `budget: auto` chooses."""
     momentum: bool = field(default=False, metadata=ADDED_LATER)
     """Also tune the server's momentum of each entry that can take it and does not write a `server_optimizer`."""
     search: SearchName | None = field(default=None, metadata=ADDED_LATER)

@@ -39,7 +39,12 @@ def test_auto_is_short_for_a_budget_that_follows_from_the_keys():
 
 @pytest.mark.parametrize(
     ("tune", "until", "budget"),
-    [({"until": 0.02}, 0.02, 36), ({"until": 0.02, "budget": 9}, 0.02, 9), ({"momentum": True, "budget": 9}, None, 9)],
+    [
+        ({"until": 0.02}, 0.02, 36),
+        ({"until": "auto", "budget": 90}, "auto", 90),
+        ({"until": 0.02, "budget": 9}, 0.02, 9),
+        ({"momentum": True, "budget": 9}, None, 9),
+    ],
 )
 def test_the_budget_stays_the_cap(tune, until, budget):
     grid = plan(tune)

@@ -64,7 +64,7 @@ def test_a_smaller_until_or_a_larger_cap_continues_the_same_runs():
 
 def test_noise_that_no_budget_can_remove_is_named():
     def score(point, seed):
-        return 0.6 + 0.05 * (-1) ** (seed + log2(point[0])) if 0.5 <= point[0] <= 2 else nan
+        return 0.6 + 0.001 * point[0] + 0.05 * (-1) ** (seed + log2(point[0])) if 0.5 <= point[0] <= 2 else nan
 
     conclusion, margin, runs = close(score, 1e-4, Space(RATES.axes[:1]), budget=1000)
     assert (conclusion.ending, margin > 1e-4, len(runs) < 30) == ("noise", True, True)
@@ -116,6 +116,14 @@ def test_it_finds_the_momentum_along_steps_of_one_length(start, best):
     assert 2 not in conclusion.open_axes
     ladder = {0, 0.5, 0.75, 0.875, 0.9375} if start == 0 else {0, 0.6, 0.8, 0.9, 0.95, 0.975}
     assert {point[2] for _, point in runs} <= ladder
+
+
+def test_a_start_with_momentum_tries_none_beyond_a_valley():
+    def score(point, seed):
+        step = point[1] / (1 - point[2])
+        return hill()((point[0], step), seed) - {0: 0, 0.9: 0.1}.get(point[2], 0.3)
+
+    assert close(score, space=Space([*RATES.axes, Axis((0.9,), "momentum")]))[0].choice[2] == 0
 
 
 @pytest.mark.parametrize("axes", [WITH_MOMENTUM.axes, [NO_MOMENTUM], [Axis((0, 1), "choice"), Axis((0.0,), "number")]])

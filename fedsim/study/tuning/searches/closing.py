@@ -15,13 +15,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from math import isfinite, isnan
+from operator import itemgetter
 from typing import Literal
 
 from fedsim.analysis.results.tuning_margin import Fit, estimate_margin, fit_scores, split_margin
 from fedsim.analysis.tuning import AT_CAP, CLOSED, NOISY, PLATEAU
 from fedsim.study.tuning.searches.climb import BATCH, MAX_SEEDS, Climb, list_first_stages, list_rivals, rank_means
 from fedsim.study.tuning.searches.search import Conclusion
-from fedsim.study.tuning.searches.space import FINE, Point, Scale, Scores, Space
+from fedsim.study.tuning.searches.space import FINE, Point, Scale, Scores, Space, take_new
 
 POINT = 0.01
 SHARE_OF_GAIN = 0.015
@@ -53,6 +54,8 @@ class Closing(Climb):
         small = measure_small_gain(scale, fit)
         space = _stop_idle_halving(space, scores, fit, small)
         if points := list_first_stages(space, scores, fit, scale, BATCH):
+            return points
+        if points := _try_without_momentum(space, scores, leader):
             return points
         if isnan(fit.noise):
             return list_rivals(scores, fit)
@@ -118,6 +121,17 @@ def measure_small_gain(scale: Scale, fit: Fit[Point]) -> float:
     if isnan(gain) or gain <= 0:
         return SHARE_OF_GAIN * rest
     return min(SHARE_OF_GAIN * gain, SHARE_OF_REST * rest)
+
+
+def _try_without_momentum(space: Space, scores: Scores, leader: Point) -> list[Point]:
+    """Return the leader's step without momentum, if all trials had some. A valley may lie between the two."""
+    for k in space.find_axes("momentum"):
+        if all(point[k] > 0 for point in scores):
+            point = leader
+            while point[k] > 0:
+                point = min(space.list_along_horizon(point), key=itemgetter(k))
+            return take_new(space, scores, [point], 1)
+    return []
 
 
 def _stop_idle_halving(space: Space, scores: Scores, fit: Fit[Point], small: float) -> Space:

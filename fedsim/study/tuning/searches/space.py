@@ -75,7 +75,7 @@ class Axis:
         horizon *= factor
         if horizon < sqrt(2):
             return 0.0
-        if horizon > MAX_HORIZON:
+        if factor > 1 and horizon > MAX_HORIZON:
             return momentum
         return round(1 - 1 / horizon, 12)
 
