@@ -4,7 +4,6 @@ import json
 import re
 from dataclasses import replace
 from pathlib import Path
-from textwrap import wrap
 
 import numpy as np
 import pytest
@@ -226,13 +225,15 @@ def test_notes_take_three_lines_and_the_grave_ones_come_first():
     long = f"{'Fact ' * 25}; a remedy."
     assert fit_notes([long], ["Second.", "Third."], 100) == [long, "Second."]
     assert fit_notes(["One; a remedy.", "Two."], ["Minor."], 100) == ["One; a remedy.", "Two.", "Minor."]
-    short, whole = fit_notes([f"Short; {'remedy ' * 20}", long, "Three.", "Four."], ["Minor."], 100)
-    assert short == "Short."
-    assert whole.count("Fact") == 25
-    assert "+2" in whole
-    (cut,) = fit_notes(["Word " * 100, "Two."], [], 100)
-    assert len(wrap(cut, 96)) == 3
-    assert "+1" in cut
+
+
+def test_a_note_is_shown_whole_or_left_to_the_report():
+    long = f"{'Fact ' * 25}; a remedy."
+    assert fit_notes([long, long, "Three."], ["Minor."], 100) == [long, "Three. (+1 in the report)"]
+    assert fit_notes(["One.", "Two.", long], ["Minor."], 100) == ["One.", "Two. (+1 in the report)"]
+    assert fit_notes(["Word " * 100, "Two."], [], 100) == ["Two. (+1 in the report)"]
+    (pointer,) = fit_notes(["Word " * 100], ["Minor."], 100)
+    assert "report has 1 note" in pointer
 
 
 def test_an_unreliable_variance_gets_one_line():

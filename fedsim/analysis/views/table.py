@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from math import ceil, isfinite
 from operator import itemgetter
 from textwrap import wrap
@@ -15,6 +14,7 @@ from fedsim.analysis.results.digits import choose_digits, format_number
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval
 from fedsim.analysis.views.cells import CellText, TableContent, format_difference_with_interval
 from fedsim.core.addresses import hide_passwords
+from fedsim.core.wording import count_noun
 from fedsim.metrics.metric import Metric
 
 MEAN_HEADING = "mean ± 95 % CI"
@@ -119,24 +119,28 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
 
 
 def fit_notes(major: Sequence[str], minor: Sequence[str], width: int, free: int = NOTE_LINES) -> list[str]:
-    """Return notes for at most `free` lines. The `major` ones come first, and the others fill the rest."""
-    wrap_note = partial(wrap, width=width - 4, break_on_hyphens=False, placeholder=" …")
+    """Return whole notes for at most `free` lines. The `major` ones come first, and those left out are counted."""
+
+    def fits(notes: Iterable[str]) -> bool:
+        return sum(len(wrap(note, width - 4, break_on_hyphens=False)) for note in notes) <= free
+
     fitted: list[str] = []
-    for index, note in enumerate([*major, *minor], 1):
-        waiting = max(0, len(major) - index)
-        # A note's first clause has the fact, and later ones a remedy.
-        while len(wrap_note(note)) > max(1, free - waiting) and "; " in note:
-            note = f"{note.rpartition('; ')[0]}."
-        needed = len(wrap_note(note))
-        if needed >= free and index <= len(major):
-            more = f" (+{waiting} in the report)" if waiting else ""
-            if len(wrap_note(note + more)) > free:
-                note = " ".join(wrap_note(note, width=width - 4 - len(more), max_lines=free))
-            return [*fitted, note + more]
-        if needed <= free:
+    if fits(major):
+        fitted += major
+        for note in minor:
+            if fits([*fitted, note]):
+                fitted.append(note)
+        return fitted
+    for note in major:
+        if fits(_count_omitted([*fitted, note], len(major))):
             fitted.append(note)
-            free -= needed
-    return fitted
+    return _count_omitted(fitted, len(major))
+
+
+def _count_omitted(shown: Sequence[str], total: int) -> list[str]:
+    if not shown:
+        return [f"The report has {count_noun(total, 'note')} that could change this conclusion."]
+    return [*shown[:-1], f"{shown[-1]} (+{total - len(shown)} in the report)"]
 
 
 def split_columns(table: Table, most: int = 5) -> list[Table]:
