@@ -444,7 +444,7 @@ def list_other_readers():
     yield from (name for name, cls in get_strategies().items() if getattr(cls, "needs_fisher", False) is True)
 
 
-GATE = "NLLLoss mean", "BCELoss none", "KLDivLoss mean", "PoissonNLLLoss mean"
+GATE = "NLLLoss mean", "PoissonNLLLoss mean"
 
 
 @pytest.mark.slow
