@@ -118,7 +118,7 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
 def _never_predicted(results: Results, label: str, metric: str) -> Iterator[str]:
     if metric != GENERAL:
         return
-    by_seed = [list_never_predicted(summary) for summary in results.summaries[label]]
+    by_seed = [list_never_predicted(run.row.summary) for run in results.counted[label].values()]
     seeds = Counter(name for names in by_seed for name in names)
     # Classes that every seed misses are the graver fact.
     if always := [name for name, count in seeds.items() if count == len(by_seed)]:
@@ -309,8 +309,8 @@ CAVEATS = (
     _marked_probe,
     _missing_probe,
     _empty_model,
-    _never_predicted,
     _limits_of_tuning,
+    _never_predicted,
     _gossip_start,
 )
 _DESCRIPTIONS = (_gossip_mean_model, _average_model)

@@ -74,10 +74,12 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
     optional = [title for title in columns if title not in _ESSENTIAL_COLUMNS]
     while width and optional and _measure_width(add_columns(table, columns)) > width:
         del columns[optional.pop()]
-    major, minor = rank_notes({"": results}, main.metric)
+    doubts, minor = rank_notes({"": results}, main.metric)
+    major = []
     for label, name in results.titles.items():
         if excluded := results.describe_excluded(label):
             major.append(f"{name}: of its runs, {excluded}; the mean leaves them out.")
+    major += doubts
     definitions = [MARGIN] if paired.margins else []
     if columns.keys() & {"variance", _UNRELIABLE_VARIANCE}:
         definitions.append(describe_variance(results))
@@ -93,7 +95,10 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
         notes.insert(0, state_verdict(paired, results.titles, results.define(main.metric), with_intervals=False))
     title = f"Result of {count_noun(len(comparison.seeds), 'seed')}: {table.title}"
     if any(not decision.obstacles for decision in paired.decisions.values()):
-        gap = "\n  " if width and len(f"{title}; {INTERVALS}") > width else " "
+        gap = " "
+        # A title that is longer than a line wraps by itself.
+        if width and len(title) <= width < len(f"{title}; {INTERVALS}"):
+            gap = "\n  "
         title = f"{title.removesuffix(')')};{gap}{INTERVALS})"
     return replace(add_columns(table, columns), title=title, notes=tuple(notes))
 
