@@ -18,7 +18,7 @@ from fedsim.analysis.render.text import render_csv
 from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.tuning import TUNING_FILE, GridSearchResults, chart_tuning
-from fedsim.analysis.views.chart import TileMap, drop_notes, name_methods
+from fedsim.analysis.views.chart import TileMap, drop_notes, move_titles_to_axes, name_methods
 from fedsim.analysis.views.classes import TITLE, chart_study_classes
 from fedsim.analysis.views.comparison import (
     build_answer,
@@ -80,7 +80,7 @@ def write_comparison_files(comparison: Comparison) -> None:
         sections.append(HtmlReportSection.from_picture(TITLE, "The recall of each class", picture))
     sections += write_tuning_report(comparison.folder, {"": comparison})
     shown = select_main_panels(panels)
-    picture = render_panels_png(title, drop_notes(shown))
+    picture = render_panels_png("", move_titles_to_axes(drop_notes(shown)))
     write_outputs(comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: picture})
     if shown:
         figures.write_figure(comparison.folder / PDF_FILE, figures.render_vector_figure(title, shown, "pdf"), shown)

@@ -9,7 +9,10 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.analysis.comparison_files import write_comparison_files
+from fedsim.analysis.render.layout import draw_screen_figure
 from fedsim.analysis.results.study_plan import PLAN_ERRORS, parse_plan
+from fedsim.analysis.views.comparison import build_answer
 from fedsim.analysis.views.table import fit_notes
 from fedsim.service.app import create_app
 from fedsim.store.database import Store
@@ -234,6 +237,34 @@ def test_a_note_is_shown_whole_or_left_to_the_report():
     assert fit_notes(["Word " * 100, "Two."], [], 100) == ["Two. (+1 in the report)"]
     (pointer,) = fit_notes(["Word " * 100], ["Minor."], 100)
     assert "report has 1 note" in pointer
+
+
+def test_a_lost_run_is_the_first_note_and_has_no_final_model():
+    wild = {"name": "wild", "strategy": {"name": "fedavg"}, "client": {"lr": 1e38}}
+    result = fedsim.compare(BASE | {"compare": ["fedavg", wild]}, seeds=2, parallel=1)
+    assert build_answer(result, 100).notes[1].startswith("wild: of its runs, 2 failed")
+    assert not [note for note in build_answer(result).notes if "wild" in note and "never predicts" in note]
+
+
+def test_a_long_title_takes_two_lines():
+    result = replace(compare_finals(a=(0.5, 0.51, 0.52), b=(0.8, 0.82, 0.83)), last=30)
+    lines = str(result).splitlines()
+    assert "simultaneous" in lines[1]
+    assert "difference to" in lines[2]
+
+
+def test_the_picture_has_no_heading_and_names_a_curves_metric_once(monkeypatch):
+    figures = []
+
+    def draw(*arguments):
+        figures.append(draw_screen_figure(*arguments))
+        return b""
+
+    monkeypatch.setattr("fedsim.analysis.comparison_files.render_panels_png", draw)
+    write_comparison_files(compare_finals(a=(0.5, 0.51, 0.52), b=(0.8, 0.82, 0.83)))
+    curves = figures[-1].axes[0]
+    assert (curves.get_title("left"), curves.get_ylabel()) == ("", "test accuracy")
+    assert "toy" not in [text.get_text() for text in figures[-1].texts]
 
 
 def test_an_unreliable_variance_gets_one_line():

@@ -249,6 +249,17 @@ def drop_notes(panels: Sequence[Chart]) -> list[Chart]:
     return [replace(panel, notes=()) if isinstance(panel, MetricSubplot) else panel for panel in panels]
 
 
+def move_titles_to_axes(panels: Sequence[Chart]) -> list[Chart]:
+    """Return the charts with each curve's title as its y label, so that a panel names its metric once."""
+    moved: list[Chart] = []
+    for panel in panels:
+        if isinstance(panel, MetricSubplot) and panel.y.label is None:
+            moved.append(replace(panel, title="", quantity=panel.title))
+        else:
+            moved.append(panel)
+    return moved
+
+
 def format_caption(panels: Sequence[Chart]) -> str:
     """Return a figure's caption: its panels, what it averages, and its notes, each on a line."""
     titles = "; ".join(panel.title for panel in panels)
