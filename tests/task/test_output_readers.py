@@ -283,7 +283,7 @@ def score_plainly(name, case, predicted, y):
         "accuracy": sk.accuracy_score,
         "balanced_accuracy": sk.balanced_accuracy_score,
         "recall": partial(sk.recall_score, zero_division=np.nan),
-        "precision": partial(sk.precision_score, zero_division=np.nan),
+        "precision": partial(sk.precision_score, zero_division=0),
         "iou": sk.jaccard_score,
         "auroc": sk.roc_auc_score,
         "average_precision": sk.average_precision_score,
