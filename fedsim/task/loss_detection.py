@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
@@ -63,6 +64,18 @@ def _is_view_of(argument: object, output: Tensor) -> bool:
     if not isinstance(argument, Tensor) or argument.numel() != output.numel():
         return False
     return argument.untyped_storage().data_ptr() == output.untyped_storage().data_ptr()
+
+
+def takes_only_probabilities(loss: Loss, output: Tensor, y: Tensor) -> bool:
+    """Return whether a loss of binary labels depends on outputs between 0 and 1, but clamps or fails below 0."""
+    with suppress(Exception):
+        low, high, negative, more_negative = (
+            loss.compute_per_example(torch.full_like(output, value), torch.ones_like(y))
+            for value in (0.25, 0.5, -0.25, -0.5)
+        )
+        ignores_negatives = torch.equal(negative, more_negative) or bool(negative.isnan().all())
+        return bool((high < low).all()) and ignores_negatives
+    return False
 
 
 def weighs_classes(loss: Loss, output: Tensor, y: Tensor) -> bool:

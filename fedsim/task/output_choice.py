@@ -11,7 +11,7 @@ from fedsim.core import TargetSpec
 from fedsim.core.outputs import Meaning, Outputs, Scale
 from fedsim.task.last_layer import LastLayer, adds_up_to_one
 from fedsim.task.loss import Loss
-from fedsim.task.loss_detection import find_use
+from fedsim.task.loss_detection import find_use, takes_only_probabilities
 from fedsim.task.outputs import find_declared_scale, get_default_scale, read_declared_outputs
 from fedsim.task.shapes import fits_elementwise
 
@@ -52,6 +52,8 @@ def decide_outputs(
         return Outputs("distribution", scale or "logits")
     if meaning == "risk":
         return Outputs(meaning, stated or "linear")
+    if meaning == "labels" and scale is None and _hides_sigmoid(loss, trial):
+        return Outputs(meaning, "probabilities")
     if meaning != "numbers":
         return Outputs(meaning, scale or default or get_default_scale(meaning))
     if stated is not None:
@@ -70,6 +72,12 @@ def _match_shapes(meaning: Meaning, targets: TargetSpec, trial: Trial) -> Meanin
     if meaning == "numbers" and targets.shape == (2,) and trial.output.numel() == len(trial.y):
         return "risk"
     return meaning
+
+
+def _hides_sigmoid(loss: Loss, trial: Trial) -> bool:
+    """A model may compute its sigmoid by hand, or rescale it, so that no last layer shows it."""
+    is_in_range = bool(((trial.output >= 0) & (trial.output <= 1)).all())
+    return is_in_range and trial.find_last_layer() is None and takes_only_probabilities(loss, trial.output, trial.y)
 
 
 def _compares_distributions(targets: TargetSpec, trial: Trial, use: Outputs | None) -> bool:

@@ -118,6 +118,11 @@ class PytorchLoss:
         return self.name in ("CrossEntropyLoss", "NLLLoss")
 
     @property
+    def takes_signs(self) -> bool:
+        """Whether the targets are -1 and 1, which the outputs do not estimate."""
+        return self.name in ("SoftMarginLoss", "HingeEmbeddingLoss")
+
+    @property
     def is_unreduced(self) -> bool:
         return self.reduction == "none"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fedsim.core.outputs import Outputs
+from fedsim.task.class_options import read_class_options
 from fedsim.task.last_layer import LastLayer
 from fedsim.task.loss import Loss
 from fedsim.task.outputs import find_declared_scale
@@ -28,7 +29,9 @@ def explain_contradiction(loss: Loss, outputs: Outputs, layer: LastLayer | None)
     """Return what is wrong and the remedy, or None if the last layer fits or is unknown."""
     if layer is None or layer not in _list_wrong_layers(outputs):
         return None
-    problem = f"the loss {loss.kind} takes {_TAKES[outputs.scale]}, but the model {_RETURNS[layer]}"
+    # NLLLoss runs as a form of `cross_entropy`, which the remedy may name.
+    name = "torch.nn:NLLLoss" if read_class_options(loss).get("reads_log_probabilities") else loss.kind
+    problem = f"the loss {name} takes {_TAKES[outputs.scale]}, but the model {_RETURNS[layer]}"
     remedy = _advise_on_model(outputs, layer)
     if find_declared_scale(loss) is None:
         return f"{problem}; {remedy}, or let task.output_scale say what your loss takes"

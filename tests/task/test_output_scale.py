@@ -32,7 +32,15 @@ FLAGS = (ROWS[:, :2] > 0.6).astype(int)
 COUNTS = np.random.default_rng(0).poisson(np.exp(2 + 0.5 * ROWS[:, 0]))
 ONE_HOT = np.eye(3, dtype=int)[KINDS]
 SKEWED = {"data__partition": {"kind": "dirichlet", "alpha": 0.5}, "client__lr": 0.3}
+
+
+class NarrowSigmoid(nn.Module):
+    def forward(self, x):
+        return 0.001 + 0.998 * x.sigmoid()
+
+
 LAYERS = {
+    "narrow_sigmoid": NarrowSigmoid(),
     "sigmoid": nn.Sigmoid(),
     "softmax": nn.Softmax(1),
     "log_softmax": nn.LogSoftmax(1),
@@ -74,6 +82,14 @@ def of_probabilities(output, y):
 
 def of_log_probabilities(output, y):
     return of_probabilities(output.exp(), y)
+
+
+def clamps_probabilities(output, y):
+    return of_probabilities(output.clamp(1e-6, 1 - 1e-6), y)
+
+
+def hinge(output, y):
+    return (1 - (2 * y - 1) * output.reshape(-1)).relu()
 
 
 def calls_bce(output, y):
@@ -169,6 +185,9 @@ def test_the_conversions_undo_each_other(meaning, scale):
     [
         (FLAGS, model(2, "sigmoid"), {"loss": calls_bce}, "labels", "probabilities"),
         (FLAGS, model(2, "sigmoid"), {"loss": of_probabilities}, "labels", "probabilities"),
+        (FLAGS, model(2, "narrow_sigmoid"), {"loss": of_probabilities}, "labels", "probabilities"),
+        (ILL, model(1, "narrow_sigmoid"), {"loss": clamps_probabilities}, "labels", "probabilities"),
+        (ILL, model(1, "narrow_sigmoid"), {"loss": hinge}, "labels", "logits"),
         (FLAGS, model(2), {"loss": squares, "metrics": ["mse"]}, "labels", "linear"),
         (ILL, model(1, bias=0.5), {"loss": focal}, "labels", "logits"),
         (ILL, "linear", {"loss": focal}, "labels", "logits"),
@@ -199,6 +218,7 @@ def test_a_right_model_gets_its_outputs_and_no_warning(y, network, task, meaning
         (ILL, model(2, "softmax"), {}, "softmax"),
         (ILL, model(2, "softmax"), {"loss": "torch.nn:NLLLoss"}, "LogSoftmax"),
         (ILL, "linear", {"loss": "torch.nn:NLLLoss"}, "cross_entropy"),
+        (ILL, "linear", {"loss": "torch.nn:NLLLoss"}, "the loss torch.nn:NLLLoss"),
         (ILL, "linear", {"loss": calls_nll}, "LogSoftmax"),
         (FLAGS, model(2, "sigmoid"), {"loss": of_probabilities, "output_scale": "logits"}, "sigmoid"),
         (COUNTS, model(1, "softplus"), {"loss": "torch.nn:PoissonNLLLoss"}, "log_input"),
@@ -230,6 +250,13 @@ def test_what_would_fail_or_do_nothing_is_refused(y, keys, key):
     with pytest.raises(ScenarioError, match=key) as caught:
         build(ROWS, y, **keys)
     assert caught.value.exit_code == 2
+
+
+@pytest.mark.parametrize("loss", ["torch.nn:SoftMarginLoss", "torch.nn:HingeEmbeddingLoss"])
+def test_errors_against_signs_get_a_warning(loss, caplog):
+    signs = 2 * ILL - 1
+    assert "task.metrics: warning" in warn(caplog, signs, model=model(1), task={"loss": loss})
+    assert not warn(caplog, signs, model=model(1), task={"loss": loss, "metrics": [squares]})
 
 
 def test_fedntd_says_that_it_does_nothing_with_two_classes(caplog):

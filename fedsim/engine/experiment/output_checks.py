@@ -15,6 +15,7 @@ from fedsim.task.last_layer import adds_up_to_one
 from fedsim.task.outputs import find_declared_scale, get_outputs
 from fedsim.task.pytorch_losses import find_pytorch_loss
 from fedsim.task.scale_check import explain_contradiction
+from fedsim.task.scoring import is_built_in
 
 
 def check_outputs(choice: TaskChoice) -> None:
@@ -48,6 +49,10 @@ def find_output_warnings(choice: TaskChoice) -> Iterator[tuple[str, str]]:
     if choice.outputs.meaning == "distribution" and not _has_distributions(choice):
         text = "reads each target as the probabilities of classes, but they do not add up to 1"
         yield "task.loss", f"{text}, and accuracy counts only the largest; for several labels, use bce"
+    pytorch = find_pytorch_loss(choice.loss)
+    if pytorch is not None and pytorch.takes_signs and any(map(is_built_in, choice.task.metrics or ())):
+        text = f"{choice.loss.kind} takes the labels -1 and 1, so errors such as mse do not show how well it classifies"
+        yield "task.metrics", f"{text}; list a metric of your own, or use bce with the labels 0 and 1"
     for key, name, method in _list_logit_readers(choice.scenario):
         if choice.data.num_classes < getattr(method, "_min_classes", 0):
             yield key, f"{name} has no effect with {choice.data.num_classes} classes, so the run is as without it"
