@@ -245,8 +245,8 @@ def _compute_and_check_model_output(
     fits = output.shape == (len(x), outputs) or (outputs == 1 and output.numel() == len(x))
     if y.dim() == 1 and y.dtype == torch.int64 and not fits:
         advice = (
-            "; for regression on integer targets, set `task.output_scale: linear`, or give your loss the attribute "
-            "answers = 'numbers'"
+            "; for regression on integer targets, set `task.output_scale: linear` (`log` if the outputs are "
+            "logarithms), or give your loss the attribute answers = 'numbers'"
             if loss.model_output_kind == "any"
             else "; change the model or task.loss"
         )
