@@ -30,6 +30,7 @@ GOSSIP_METRICS = {
 }
 HEADLINE_METHODS = {
     "FedAvg": "FedAvg",
+    "`fedavgm`": "FedAvgM",
     "`fedstale_recent`": RECENT,
     "FedAU": "FedAU",
     "FedStale": "FedStale",
