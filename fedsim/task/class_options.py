@@ -105,6 +105,12 @@ def average_labels(options: ClassOptions, losses: Tensor, y: Tensor) -> Tensor:
     return losses.reshape(len(y), -1).sum(1) / total.clamp(min=_TINY)
 
 
+def compute_softmax_fisher_scores(logits: Tensor) -> Tensor:
+    """Return sqrt(p) log p for each class's probability p. Autograd treats sqrt(p) as a constant."""
+    logs = logits.log_softmax(-1)
+    return (0.5 * logs.detach()).exp() * logs
+
+
 def _to_tensor(values: npt.NDArray[np.float32], like: Tensor) -> Tensor:
     import torch
 

@@ -14,13 +14,13 @@ from fedsim.task.class_options import (
     ClassOptions,
     average_labels,
     compute_label_losses,
+    compute_softmax_fisher_scores,
     get_class_weights,
     read_class_options,
     weigh_labels,
 )
 from fedsim.task.loss import OutputKind, TokenMaskingLoss
 from fedsim.task.losses.bce import Bce
-from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.shapes import ClassAxis, flatten_class_scores
 from fedsim.task.token_masking import select_unmasked_tokens
 
@@ -70,7 +70,7 @@ class MaskedCrossEntropy(ClassOptions, TokenMaskingLoss):
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
         """Return the plain cross-entropy's scores for each pixel."""
-        return CrossEntropy().compute_fisher_scores(output.movedim(self.class_axis or 1, -1))
+        return compute_softmax_fisher_scores(output.movedim(self.class_axis or 1, -1))
 
 
 @dataclass(frozen=True, kw_only=True)

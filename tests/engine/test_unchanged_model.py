@@ -127,7 +127,8 @@ def test_patience_counts_only_changed_models_also_after_resuming(run):
 
 
 def test_a_run_of_an_earlier_release_keeps_its_count_and_is_flagged(run):
-    stop = {"metric": "test_loss", "patience": 2}
+    # The earlier release evaluates with another kernel, whose rounding could pass for a better loss.
+    stop = {"metric": "test_accuracy", "patience": 2}
     old = run(rounds=2, participation=NIGHTS, stop=stop, evaluate={"every": 1}, checkpoint={"every": 1})
     path = old.folder / ".run.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": 4}))

@@ -13,7 +13,7 @@ from tests.docs.test_limits import PAGE
 from tests.scenario.test_idle_settings import BASE
 
 UNLIMITED = {
-    "a column or a state of a log": "client start end time state online",
+    "a column or a state of a log": "client start end time state online any all",
     "a weight, which costs nothing": "average_rounds",
     "an interval, a cutoff or a round": """
         after at audit cutoff every interval joins_at lane_bytes last leaves_at max_age max_bytes max_staleness
@@ -21,7 +21,7 @@ UNLIMITED = {
     """,
     "an ID or a value": """
         angles arrivals cohorts core held_out labels options pairs rename_labels root_client run_config target
-        ignore_index padding train_config
+        ignore_index padding positive rare_classes train_config
     """,
     "bounded by the clients, the data, the model or the run": """
         batch_size blocks candidates client_ranks clients core_size degree edges evaluate_nodes f gap groups high k keep

@@ -42,6 +42,10 @@ NON_INPUT_FIELDS = {
     *(("TableProbabilities", name) for name in ("column", "client")),
     *(("LogColumns", name) for name in ("client", "start", "end", "time", "state", "duration")),
     *(("Trace", name) for name in ("online", "time_format", "between", "delimiter", "encoding", "sheet")),
+    *(("StateColumns", name) for name in ("any", "all")),
+    ("Trace", "rare_classes"),
+    ("Table", "exclude"),
+    *(("LearningTask", name) for name in ("positive", "score")),
     ("Scenario", "name"),
     ("Scenario", "folder"),  # where inputs are looked for
     ("Hub", "subset"),

@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import TargetSpec
-from fedsim.task.class_options import ClassOptions, read_class_options
+from fedsim.task.class_options import ClassOptions, compute_softmax_fisher_scores, read_class_options
 from fedsim.task.loss import Loss, OutputKind
 
 if TYPE_CHECKING:
@@ -86,14 +86,8 @@ class CrossEntropy(ClassOptions, Loss):
         return -((logs * onehot).sum(1) * scale).sum()
 
     def compute_fisher_scores(self, output: Tensor) -> Tensor:
-        """Transform logits into values whose squared gradients sum to the diagonal Fisher information.
-
-        For a class with the predicted probability p, the value is sqrt(p) log p. Autograd treats sqrt(p) as a constant.
-        """
-        import torch
-
-        logs = torch.log_softmax(output, dim=-1)
-        return (0.5 * logs.detach()).exp() * logs  # exp(log p / 2) = sqrt(p)
+        """Transform logits into values whose squared gradients sum to the diagonal Fisher information."""
+        return compute_softmax_fisher_scores(output)
 
     def compute_loss_and_gradient(
         self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor
