@@ -126,7 +126,10 @@ def tabulate(columns: list[Column]) -> tuple[list[str], list[list[str]]]:
 def tabulate_margins(columns: list[Column]) -> tuple[list[str], list[list[str]]]:
     """Return a header, and a row with each method's tuning margins."""
     pairs = [column.metrics["test_accuracy"] for column in columns]
-    rows = [[label, *(_format_margin(paired, label) for paired in pairs)] for label in columns[0].labels]
+    rows = [
+        [label, *(_format_margin(paired, label) if label in paired.values else "" for paired in pairs)]
+        for label in columns[0].labels
+    ]
     return ["tuning margin", *(column.title for column in columns)], rows
 
 

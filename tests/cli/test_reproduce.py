@@ -35,7 +35,7 @@ from tests.engine.matrix import full_except
 
 pytestmark = pytest.mark.slow
 
-BENCHMARK_ROWS = {"rare-clients": 15, "rare-clients-fashion": 14}
+BENCHMARK_ROWS = 15
 CARBON_MATRIX = "av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv"
 REAL_FILES = {
     "processed.cleveland.data": "a74b7efa387bc9d108d7d0115d831fe9b414b29ae7124f331b622b4efa0427c8",
@@ -290,7 +290,7 @@ def hash_with_real_files(run):
 @pytest.mark.parametrize(("name", "patterns"), [("rare-clients", 4), ("rare-clients-fashion", 2)])
 def test_saved_benchmark_is_complete_and_mostly_at_no_edge(name, patterns):
     saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
-    searches = patterns * BENCHMARK_ROWS[name]
+    searches = patterns * BENCHMARK_ROWS
     assert (saved["form"], saved["not_run"], len(saved["runs"])) == ("full", {}, searches * (24 + 10))
     tunings = [part["tuning"] for part in saved["settings"].values()]
     assert sum(not keys for tuning in tunings for keys in tuning["at_edge"].values()) >= 0.8 * searches
@@ -342,7 +342,7 @@ def test_every_method_of_the_benchmark_tunes_its_rates_and_at_most_one_option(na
     assert len(plan.seeds) == 10
     for part in plan.parts:
         assert part.grid.budget == 24
-        assert len(part.grid.searches) == len(part.scenarios) == BENCHMARK_ROWS[name]
+        assert len(part.grid.searches) == len(part.scenarios) == BENCHMARK_ROWS
         for label, search in part.grid.searches.items():
             assert search.keys[:2] == ["client.lr"] + ["strategy.server_lr"] * (not label.startswith("Gossip"))
             assert len(search.keys) <= 3

@@ -17,7 +17,7 @@ from fedsim.study.tuning.searches.space import Axis, Space
 
 ROOT = Path(__file__).parents[2]
 RECENT = "FedStale-recent"
-LABELS = {"`fedstale_recent`": RECENT, "Gossip (`rare`)": "Gossip with balance"}
+LABELS = {"`fedavgm`": "FedAvgM", "`fedstale_recent`": RECENT, "Gossip (`rare`)": "Gossip with balance"}
 AXES = {
     "client.lr": Axis((1,)),
     "strategy.server_lr": Axis((1,)),
@@ -87,7 +87,7 @@ def read_table(page, block):
 @pytest.mark.parametrize(("row", "card", "setting"), [(0, "real-fleet", ""), (1, "rare-clients", "unequal")])
 def test_each_cell_of_the_readme_has_the_mean_verdict_and_margin_of_the_records(row, card, setting):
     header, rows = read_table("README.md", "headline table")
-    assert (len(header), len(rows)) == (8, 2)
+    assert (len(header), len(rows)) == (9, 2)
     for name, cell in zip(header[1:], rows[row][1:], strict=True):
         label = LABELS.get(name, name)
         source = card if label in read_card(card)[setting] else "rare-clients-focus"
@@ -101,7 +101,7 @@ def test_a_large_margin_on_the_phones_is_called_undertuned():
     assert {row[0]: "undertuned" in row[3] for row in rows} == expected
 
 
-def test_the_recommended_start_loses_less_than_a_point_to_fedavg_in_all_seven_settings():
+def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings():
     settings = [
         entries
         for card in ("real-fleet", "rare-clients", "rare-clients-fashion")
@@ -109,8 +109,15 @@ def test_the_recommended_start_loses_less_than_a_point_to_fedavg_in_all_seven_se
     ]
     assert len(settings) == 7
     assert min(compute_gain(entries, RECENT).low for entries in settings) > -1
+
+
+def test_the_recommended_start_has_the_smallest_worst_loss_on_cifar():
+    settings = [entries for card in ("real-fleet", "rare-clients") for entries in read_card(card).values()]
+    means = pd.DataFrame({label: np.mean(list_scores(runs)) for label, runs in entries.items()} for entries in settings)
+    worst = means.rsub(means.max(axis=1), axis=0).dropna(axis=1).max().sort_values()
+    assert worst[:2].round(1).to_dict() == {"FedAvgM": 2.7, RECENT: 3.4}
     for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
-        assert "**Start with `fedstale_recent`" in (ROOT / page).read_text("utf-8")
+        assert "**Start with `fedavgm`" in (ROOT / page).read_text("utf-8")
 
 
 @pytest.mark.parametrize("label", ["FedAvg", "FedVARP"])

@@ -71,7 +71,7 @@ def test_tuned_table_has_the_chosen_values_and_verdicts(tuned, view):
 
 @pytest.mark.parametrize("view", VIEWS)
 def test_untuned_table_gives_the_line_to_add(untuned, view):
-    assert untuned[view].replace("\\", "").count("tune: {budget: 24}") == 1
+    assert untuned[view].replace("\\", "").count("tune: auto") == 1
     assert "told" in find_told(untuned[view])
 
 
@@ -82,7 +82,7 @@ def test_report_says_how_the_methods_were_tuned(tuned, tmp_path):
         assert main(["report", str(folder / "out"), f"--out={tmp_path / 'report.html'}"]) == 0
         pages.append((tmp_path / "report.html").read_text())
     assert [page.count(" open, at the edge of client.lr") for page in pages] == [2, 0]
-    assert [page.count("tune: {budget: 24}") for page in pages] == [0, 1]
+    assert [page.count("tune: auto") for page in pages] == [0, 1]
     assert all("told &amp; &lt;b&gt;" in find_told(page) for page in pages)
 
 
