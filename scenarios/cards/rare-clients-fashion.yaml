@@ -23,6 +23,6 @@ across:
     - {name: long absences, participation: {kind: markov, probabilities: *unequal, activation: 0.01}}
 
 card:
-  title: Nine equally tuned methods on Fashion-MNIST, when clients are rare
+  title: Ten equally tuned methods on Fashion-MNIST, when clients are rare
   target: {metric: test_accuracy, value: 0.8}
   hours: {full: 2, quick: 0.04}
