@@ -12,7 +12,6 @@ import numpy.typing as npt
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Partitioned
-from fedsim.tabular.cells import find_matching_columns
 
 if TYPE_CHECKING:
     from fedsim.data.reading.table_columns import FeatureColumn, Ints, ParsedTable
@@ -90,6 +89,7 @@ def drop_untrained_features(
     ColumnError : no feature is left, or one that is `listed` by name has no value in any client's training rows.
     """
     from fedsim.data.reading.table_columns import ColumnError
+    from fedsim.tabular.cells import find_matching_columns
 
     is_fitted = np.zeros(len(table.label.values), bool)
     is_fitted[list_fitting_rows(split)] = True

@@ -13,9 +13,9 @@ from fedsim.core.rng import Mask
 from fedsim.core.wording import count_noun, join_names_for_message
 from fedsim.participation.traces.options import DAY_S
 from fedsim.participation.traces.sessions import Rows
-from fedsim.participation.traces.table import LogTable
 
 if TYPE_CHECKING:
+    from fedsim.participation.traces.table import LogTable
     from fedsim.tabular.times import Times
 
 _DATE = re.compile(r"\d+[-/. ]\w+[-/. ]\d|[A-Za-z]+ \d\d?,? \d")
