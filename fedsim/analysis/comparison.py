@@ -111,7 +111,9 @@ class Comparison(ComparisonStatistics):
 
     def __str__(self) -> str:
         answer = render_text(build_answer(self, ANSWER_WIDTH), ANSWER_WIDTH, wraps_names=False)
-        return "\n".join([answer, *self._state_label_shift()])
+        if shift := self._state_label_shift():
+            return "\n".join([answer, "", *shift])
+        return answer
 
     def _state_label_shift(self) -> list[str]:
         return wrap_line(escape_control_characters(describe_label_shift({"": self._results})), ANSWER_WIDTH, "  ")

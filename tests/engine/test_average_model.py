@@ -207,7 +207,7 @@ def test_runs_without_a_meaningful_average_are_refused(keys):
 def test_comparison_says_that_gossip_keeps_its_own_mean(serial, tmp_path, capsys):
     file = tmp_path / "average.yaml"
     file.write_text(json.dumps(BASE | {"server": {"average_rounds": 2}, "compare": ["fedavg", "gossip"], "seeds": 1}))
-    assert main(["compare", str(file), "--out", str(tmp_path / "study"), "--parallel", "1"]) == 0
+    assert main(["compare", str(file), "--out", str(tmp_path / "study"), "--parallel", "1", "--details"]) == 0
     assert "own mean" in " ".join(capsys.readouterr().out.split())
     gossip = fedsim.run(BASE, out=tmp_path / "gossip", strategy="gossip")
     summaries = "".join(file.read_text() for file in (tmp_path / "study").rglob("summary.json"))

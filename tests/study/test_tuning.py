@@ -140,7 +140,7 @@ def test_tuning_score_excludes_round_zero(tmp_path: Path) -> None:
     found = fedsim.compare(TOY, ["fedavg"], seeds=1, last=9, tune=tune, tune_seeds=1, out=tmp_path / "all")
     assert found.tuning is not None
     assert found.tuning.grid_points[0].results == (found.entries[0].outcome.final["test_loss"],)
-    assert "(mean of the last 1 evaluations, although 9 were requested; lower" in found.tuning.as_table().title
+    assert "(last evaluation, although 9 were requested; lower" in found.tuning.as_table().title
 
 
 def test_tuning_runs_do_not_stop_at_the_target() -> None:

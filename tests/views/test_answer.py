@@ -239,6 +239,20 @@ def test_a_note_is_shown_whole_or_left_to_the_report():
     assert "report has 1 note" in pointer
 
 
+def test_a_note_longer_than_all_lines_keeps_its_fact():
+    assert fit_notes([f"It failed; {'path ' * 70}."], [], 100) == ["It failed; see the report."]
+
+
+def test_classes_that_methods_never_predict_take_one_note_after_the_others():
+    scenario = {"name": "blind", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
+    slow = {"name": "slow", "strategy": "fedavg", "client": {"lr": 1e-6}}
+    slower = {"name": "slower", "strategy": "fedavg", "client": {"lr": 1e-7}}
+    result = fedsim.compare(scenario | {"compare": [slow, slower]}, seeds=1, parallel=1)
+    notes = build_answer(result).notes
+    (merged,) = (note for note in notes if "never predict" in note)
+    assert any(note.startswith("Not tuned") for note in notes[: notes.index(merged)])
+
+
 def test_a_lost_run_is_the_first_note_and_has_no_final_model():
     wild = {"name": "wild", "strategy": {"name": "fedavg"}, "client": {"lr": 1e38}}
     result = fedsim.compare(BASE | {"compare": ["fedavg", wild]}, seeds=2, parallel=1)

@@ -198,7 +198,7 @@ def _own_pace(results: Results, label: str, metric: str) -> Iterator[str]:
         return
     for run in results.drawn[label].values():
         if run.get_summary_section(TIME_AXIS).get("pace") == "ready":
-            yield "under `pace: ready`, each method keeps its own pace on the log, and may meet different clients"
+            yield "methods keep their own pace (`pace: ready`) and may meet different clients"
 
 
 def _simulated_time(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -370,15 +370,25 @@ ANSWER_COLUMNS: dict[str, Callable[[Results, str], str]] = {
 
 def rank_notes(settings: Settings, metric: str) -> tuple[list[str], list[str]]:
     """Return the notes that could change the conclusion about a metric, the gravest first, and then the others."""
-    doubts = (caveat for caveat in CAVEATS if caveat not in _DESCRIPTIONS)
+    doubts = (caveat for caveat in CAVEATS if caveat not in (*_DESCRIPTIONS, _never_predicted))
     major = [note for caveat in doubts for note in _word_caveats(settings, [caveat], [metric, GENERAL])]
-    # All methods meet the same absences, so their counts come last.
+    # All methods meet the same absences, so their counts come late.
     major += sorted(_describe_study(settings), key=lambda note: any(kind.words in note for kind in SHORTFALLS))
+    major += _summarize_never_predicted(settings)
     minor = _word_caveats(settings, _DESCRIPTIONS, [metric, GENERAL])
     if _NO_ORACLE in major:
         major.remove(_NO_ORACLE)
         minor.append(_NO_ORACLE)
     return major, minor
+
+
+def _summarize_never_predicted(settings: Settings) -> list[str]:
+    """Return at most one note. It leaves the classes to the report if they differ between methods or settings."""
+    rows = [(results, label) for results in settings.values() for label in results.methods]
+    texts = [text for results, label in rows for text in _never_predicted(results, label, GENERAL)]
+    if len(texts) <= 1 or (len({*texts}) == 1 and len(settings) == 1):
+        return _word_caveats(settings, [_never_predicted], [GENERAL])
+    return ["Several final models never predict some classes; the report names them."]
 
 
 def list_caveats(settings: Settings, *metrics: str) -> tuple[str, ...]:

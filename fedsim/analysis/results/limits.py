@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import add_setting
-from fedsim.metrics.limits import OFFLINE_CLIENTS, SHORTFALLS, Shortfall, read_limits
+from fedsim.metrics.limits import ISOLATION, OFFLINE_CLIENTS, SHORTFALLS, Shortfall, read_limits
 from fedsim.metrics.summary_types import Summary
 
 Row = tuple[str, str]
@@ -30,8 +30,9 @@ def list_limits(settings: Mapping[str, Results]) -> Iterator[str]:
             for kind, text in read_limits(summary).items():
                 by_kind.setdefault(kind, []).append((row, text))
     by_kind.pop(OFFLINE_CLIENTS, None)
-    for found in by_kind.values():
-        yield _describe_limit(found, summaries)
+    # Measured isolation is graver than the advice on a topology that may cause it.
+    for kind in sorted(by_kind, key=lambda kind: kind != ISOLATION):
+        yield _describe_limit(by_kind[kind], summaries)
 
 
 def _describe_limit(found: list[tuple[Row, str]], summaries: Summaries) -> str:

@@ -59,7 +59,10 @@ def build_final_values_caption(last: int, averaged: int) -> str:
     """Say what a run's final value is. Fewer than the `last` evaluations are `averaged` if a run has no more."""
     if last == 1:
         return "last round"
-    return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
+    caption = "last evaluation" if averaged == 1 else f"mean of the last {averaged} evaluations"
+    if averaged < last:
+        caption += f", although {last} were requested"
+    return caption
 
 
 def format_mean_with_interval(interval: ConfidenceInterval, metric: Metric | str = "") -> str:
@@ -119,11 +122,21 @@ def add_columns(table: Table, columns: Mapping[str, Iterable[str]]) -> Table:
 
 
 def fit_notes(major: Sequence[str], minor: Sequence[str], width: int, free: int = NOTE_LINES) -> list[str]:
-    """Return whole notes for at most `free` lines. The `major` ones come first, and those left out are counted."""
+    """Return notes for at most `free` lines. The `major` ones come first, and those left out are counted.
+
+    Notes stay whole, but a major one that is longer than all lines leaves its last clause to the report.
+    """
 
     def fits(notes: Iterable[str]) -> bool:
         return sum(len(wrap(note, width - 4, break_on_hyphens=False)) for note in notes) <= free
 
+    def shorten(note: str) -> str:
+        fact = note.rpartition("; ")[0]
+        if fact and not fits([note]):
+            return f"{fact}; see the report."
+        return note
+
+    major = [*map(shorten, major)]
     fitted: list[str] = []
     if fits(major):
         fitted += major
