@@ -114,8 +114,9 @@ def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings
 def test_the_recommended_start_has_the_smallest_worst_loss_on_cifar():
     settings = [entries for card in ("real-fleet", "rare-clients") for entries in read_card(card).values()]
     means = pd.DataFrame({label: np.mean(list_scores(runs)) for label, runs in entries.items()} for entries in settings)
-    worst = means.rsub(means.max(axis=1), axis=0).dropna(axis=1).max().sort_values()
-    assert worst[:2].round(1).to_dict() == {"FedAvgM": 2.7, RECENT: 3.4}
+    worst = means.rsub(means.max(axis=1), axis=0).dropna(axis=1).max()
+    assert worst.idxmin() == "FedAvgM"
+    assert worst[["FedAvgM", RECENT]].round(1).tolist() == [2.7, 3.4]
     for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
         assert "**Start with `fedavgm`" in (ROOT / page).read_text("utf-8")
 
