@@ -116,9 +116,8 @@ def test_table_shows_seed_counts_if_values_are_missing(tmp_path: Path) -> None:
 def test_initial_model_is_excluded_from_the_last_evaluations(tmp_path: Path) -> None:
     found = replace(compared(tmp_path, CLEAR), last=3)
     assert found.table.loc["fed_avg", "test_accuracy"] == pytest.approx(0.62)
-    assert re.search(
-        r"\b1\b.*\b3\b", build_comparison_tables(found)[0].title
-    )  # One evaluation is used, and three were requested.
+    # One evaluation is used, and three were requested.
+    assert re.search(r"last evaluation\b.*\b3\b", build_comparison_tables(found)[0].title)
 
 
 @pytest.mark.parametrize("metric", ["update_variance", "probe_variance.fedvarp", "probe_bias2.mifa"])
