@@ -247,7 +247,9 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """The longest interval that `balance: intervals` counts; null means no cutoff."""
     mean_of: Literal["all", "active"] = field(default="all", metadata=ADDED_LATER)
     """Whose models count in the mean model, the `node_*` metrics and `consensus_distance`. `active` counts the clients
-    that have trained and have not left for good, or all while there is none."""
+    that have trained and have not left for good, or all while there is none. A client has left for good once its
+    group's `leaves_at` is reached, after its last period in a trace that does not repeat, or when it has spent its
+    privacy budget."""
     average: AnyAverage = field(default=WEIGHTED_MEAN, metadata=ADDED_LATER)
     """What turns a client's models into one before the correction: `mean`, or your function of (models, weights)."""
 

@@ -1,4 +1,8 @@
-"""Read the next batches of a lazily loaded dataset in a background thread while the current batch trains."""
+"""Read the next batches of a lazily loaded dataset in a background thread while the current batch trains.
+
+The steps of a small model on the native kernel are too short to hide the reading, so that kernel reads up to 4 MiB of
+batches at once instead.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,12 @@
 """Draw the large dropout masks of any module on a CPU with the text path's generator.
 
 A module that the tracer understands keeps PyTorch's masks, because all of its kernels must draw the same ones.
+
+The generator covers `nn.Dropout`, `functional.dropout` and `scaled_dot_product_attention`. With a recent PyTorch, it
+also covers `nn.MultiheadAttention`, and models that use `torch.utils.checkpoint`.
+
+A model keeps PyTorch's masks if it makes so many small calls that intercepting them would cost more than it saves. It
+also keeps them if a trial shows that its backward pass would draw other masks than its forward pass.
 """
 
 from __future__ import annotations

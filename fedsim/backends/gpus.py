@@ -1,4 +1,7 @@
-"""Decide how many hosts (worker processes) a GPU run starts, and what fraction of a GPU each host gets."""
+"""Decide how many hosts (worker processes) a GPU run starts, and what fraction of a GPU each host gets.
+
+A GPU gets a second host only when every GPU has one, unless a run on a cluster sets both `hosts` and `gpus_per_host`.
+"""
 
 from __future__ import annotations
 

@@ -352,13 +352,14 @@ class TrainingAdjustments:
     Attributes
     ----------
     shift : (C, d) added to every gradient.
-    start : (C, d) each client's starting parameters, instead of the global model.
+    start : (C, d) each client's starting parameters, instead of the global model. Only one hook of a run may set it.
     proximal_mu : proximal_mu * (w - start) is added to every gradient.
     lr_factor : a factor for the learning rates.
     completed_rounds : (C,) the number of rounds that each client has trained in. It is set if a client continues its
         sequence of batches from one round to the next.
     adaptive_lr : how each client's learning rate adapts to its gradients; None for no adaptation.
-    frozen : the indices of the model's tensors that do not train. Their update is exactly zero.
+    frozen : the tensors that do not train, by their indices among the trainable ones in the order of `parameters()`.
+        Their update is exactly zero.
     private : the indices of the tensors that are not sent to the server. No proximal term applies to them.
     on_step : a callback that runs before each local step.
     draw_rounds : (C,) the round number that seeds each client's random draws, if it is not the current round.

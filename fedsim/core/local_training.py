@@ -135,9 +135,10 @@ class LocalTrainingConfig:
     """
     augment: tuple[Literal["crop", "crop_mean", "flip"], ...] = field(default=(), metadata=ADDED_LATER)
     """Image augmentations, applied in the given order at every training step. `crop` pads with 4 black pixels and takes
-    a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip`
-    mirrors horizontally with probability 1/2.
-    """
+    a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip` mirrors
+    horizontally with probability 1/2. Beyond the image's edge, a cropped mask holds -100, which the built-in losses
+    ignore but client hooks see. It holds 0 instead in a regression. It also does if the masks have no ignored pixels
+    and the run has a custom loss, training loop or `ClientData`, which might not expect -100."""
     rules: Behaviors = field(default=CURRENT, repr=False, metadata={"internal": True})
     """The behaviors with which the run began, among them those that set how it rounds."""
     caches_features: bool = field(default=False, repr=False, metadata={"internal": True})

@@ -1,6 +1,9 @@
 """Add up the nodes' large sums as they arrive, so that the driver holds one of them at a time.
 
 On a GPU, sums of any size are added, so that only their total is downloaded.
+
+With several processes, each node's sum is downloaded separately, because the sums must be added in the same order to
+give the same bits.
 """
 
 from __future__ import annotations

@@ -79,7 +79,8 @@ class Npz(DatasetConfig):
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
     be stored in order. By default they are drawn at random, with a warning if examples overlap. `random` confirms that.
-    """
+    To detect overlap, fedsim looks for equal values in the first examples. It misses windows that were scaled or
+    transformed one by one, and overlaps of less than a fifth of a window."""
     gap: Annotated[int, Ge(0)] = field(default=0, metadata=ADDED_LATER)
     """With `split_by: time`, the number of examples that are left out before each held-out part."""
 

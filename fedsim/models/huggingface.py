@@ -39,7 +39,10 @@ class HuggingFace(CustomModel):
     """A model name on the Hugging Face hub, such as distilbert/distilgpt2, or a folder written by `save_pretrained`."""
     head: Literal["sequence_classification", "causal_lm", "image_classification"]
     """The task for which the model is loaded. A trained classification head is kept if it fits the classes. A new one
-    has one output per class, or one output for regression."""
+    has one output per class, or one output for regression. A trained head's outputs are matched by name, ignoring case,
+    if `id2label` in the model's configuration names all classes. Otherwise, if the head has one output for each class,
+    fedsim guesses: numbered classes take the outputs in order, and named classes without a match take the remaining
+    outputs in sorted order. Any other head is replaced with a random one."""
     revision: Annotated[str, MinLen(1)] | None = None
     """The branch, tag or commit of a model on the hub. The default is the main branch."""
     lora: Lora | None = None
@@ -49,7 +52,9 @@ class HuggingFace(CustomModel):
     dtype: Literal["auto", "float32", "bfloat16", "float16"] = "auto"
     """The dtype of the frozen weights. `auto` keeps the dtype of the model's files. Trainable weights are float32."""
     chat_template: bool = True
-    """Format prompts, responses and conversations with the tokenizer's chat template, if it has one."""
+    """Format prompts, responses and conversations with the tokenizer's chat template, if it has one. If the template
+    has `{% generation %}` blocks, they decide which tokens count in the loss. A template that prints the date always
+    gets July 26, 2024, so that runs repeat."""
     trust_remote_code: bool = False
     """Run the Python code that comes with the model. Set it only for code that you have read, and set `revision`."""
     save: Literal["trainable", "all"] = "trainable"

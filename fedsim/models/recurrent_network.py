@@ -51,7 +51,8 @@ class RecurrentNetwork(NeuralNetwork):
     """Which steps have an output. The default is `all` if each step has a class as its target, and otherwise `last`."""
     padding: Annotated[int, Ge(0)] | Literal["auto", "none"] = "auto"
     """The token that fills the end of short rows. With `outputs: last`, a row is read at its last other token. `auto`
-    looks for a token that, once it occurs, repeats to the end of the row."""
+    looks for a token that, once it occurs, repeats to the end of the row, and is far rarer at the row's other end, such
+    as 0 in `[3, 4, 0, 0]` and `[5, 0, 0, 0]`."""
     form: SequenceForm | None = field(default=None, metadata={"internal": True})
 
     layer_class: ClassVar[Literal["LSTM", "GRU"]]

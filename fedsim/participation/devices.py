@@ -42,6 +42,26 @@ class Devices(TracksExplicitKeys):
 
     A client needs time to download, train and upload. If a strategy sends more data, more clients therefore miss the
     server's deadline.
+
+    If a group has its own `uniform` or `select`, and the top level has no `select`, `invite` applies to that group
+    separately. The server invites `invite` times the `size` of the group's sample, but at most all members, and keeps
+    the fastest `size` replies. All other clients compete with each other. For example, with a top-level `uniform` of 10
+    and a group of five hospitals that are always available, the server keeps 10 replies in all, including the
+    hospitals'. If a round has no sample size, the server keeps at least one reply.
+
+    With `late: partial`:
+
+    - The virtual clock, drift corrections and DP-SGD's epsilon count the steps that a client actually took. A custom
+      rule reads them from `cohort.steps`.
+    - Clients that train while they are absent, as in FedPBC, transfer nothing. They take as many steps as fit into the
+      whole deadline, which may be none.
+    - `privacy.budget` plans with an upper bound on a client's steps: as many as would fit without any download or
+      upload. With `jitter`, it plans with all configured steps.
+    - A personalization phase with its own length, such as FedRep's `head_epochs`, is never shortened, so all of it must
+      fit before the deadline.
+    - In zeroth-order training, a client sets aside the time to upload the results of all configured steps, even if it
+      takes fewer.
+    - In gossip, only the training must fit before the deadline.
     """
 
     file: InputPath | None = None

@@ -90,7 +90,9 @@ class SerialEngine:
     kind: Literal["serial"] = "serial"
     nodes: Count | None = None
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
-    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches)."""
+    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches). If
+    only the data reveal the number of clients, a loaded scenario has None here, and its `scenario_hash` can differ from
+    the run's."""
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
@@ -123,7 +125,9 @@ class MultiprocessEngine:
     kind: Literal["processes"] = "processes"
     nodes: Count | None = None
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
-    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches)."""
+    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches). If
+    only the data reveal the number of clients, a loaded scenario has None here, and its `scenario_hash` can differ from
+    the run's."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes; `auto` is one per core. No more start than there are clients. It does not affect
     results. The default is min(2, nodes). On GPUs, `auto` is one per GPU, and so is the default, up to the clients of a
@@ -154,7 +158,9 @@ class RayEngine:
     kind: Literal["ray"] = "ray"
     nodes: Count | None = None
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
-    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches)."""
+    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches). If
+    only the data reveal the number of clients, a loaded scenario has None here, and its `scenario_hash` can differ from
+    the run's."""
     hosts: Count | Literal["auto"] | None = None
     """The number of Ray workers; `auto` is one per idle core of the cluster. It does not affect results. The default is
     min(2, nodes). On GPUs, `auto` is as many as the GPUs allow, and so is the default, up to the clients of a typical
@@ -166,7 +172,8 @@ class RayEngine:
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
     gpus_per_host: Annotated[float, Ge(0)] = 0.0
     """The number of GPUs that each Ray worker reserves. A fraction lets several workers share a GPU. With 0, the
-    workers of a GPU run divide the GPUs among themselves."""
+    workers of a GPU run divide the GPUs among themselves. If a run on a cluster sets both this key and `hosts`, Ray
+    fills one GPU before it uses the next, which leaves the remaining GPUs to other users."""
     resources: Mapping[str, Annotated[float, Gt(0)]] = field(default_factory=dict)
     """The custom Ray resources that each worker requires, for example {big: 1}."""
     classes: tuple[HostGroup, ...] = ()
@@ -250,7 +257,9 @@ class AutoEngine:
     kind: Literal["auto"] = "auto"
     nodes: Count | None = None
     """The number of groups (nodes) into which the clients are divided. It sets the order in which updates are summed,
-    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches)."""
+    and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches). If
+    only the data reveal the number of clients, a loaded scenario has None here, and its `scenario_hash` can differ from
+    the run's."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, if several are used. `auto` is one per core or GPU. The default is the same, but
     no more than a round can keep busy and the RAM can hold."""
@@ -428,7 +437,8 @@ class MemoryOptions:
     of: MemoryOf | None = None
     """How a client's stored update is reused after the learning rate has changed. `update` uses it unchanged.
     `gradient` multiplies it by the current learning rate divided by the rate that produced it. The default is `update`
-    for ace, ca2fl, fedstale, fedstale_async and mimic, and `gradient` otherwise."""
+    for ace, ca2fl, fedstale, fedstale_async and mimic, and `gradient` otherwise. A buffered server uses an update
+    unchanged in the step in which it arrives, and rescales it only in later steps."""
     dtype: Literal["float32", "bfloat16", "int8"] = "float32"
     """The number format of stored client updates. bfloat16 needs half the space of float32. int8 needs a quarter, and
     uses seeded stochastic rounding."""

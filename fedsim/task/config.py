@@ -68,8 +68,9 @@ class LearningTask:
     """
     move_targets: bool | None = field(default=None, metadata=ADDED_LATER)
     """Whether crops, flips and rotations move the targets with their images. By default they move a target of the
-    image's size, or of that size scaled by one factor. Write false for a matrix that is not a map.
-    """
+    image's size, or of that size scaled by one factor. Write false for a matrix that is not a map. If a target has
+    another resolution than its image, fedsim warns until you set this key. Such a target cannot be cropped: a crop is
+    an error if the model predicts a class for each pixel, and otherwise leaves the target in place."""
     score: str | None = field(default=None, metadata=ADDED_LATER)
     """The metric that counts, such as `f1_macro` or `loss`. It scores the clients, and tuning, targets, tables and the
     dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is accuracy, or else the

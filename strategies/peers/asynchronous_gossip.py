@@ -67,7 +67,8 @@ class AsynchronousGossip:
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
     """The probability that a message is lost."""
     max_waiting: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
-    """The most models that wait at one client for a later tick; the oldest are dropped. null keeps all."""
+    """The most models that wait at one client for a later tick; the oldest are dropped. null keeps all. No model waits
+    for a client that has left for good, whether by `leaves_at`, a schedule or a trace."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         if self.interval[0] > self.interval[1]:

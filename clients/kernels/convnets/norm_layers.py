@@ -1,4 +1,8 @@
-"""Batch normalization with a hand-written backward pass, for any memory order."""
+"""Batch normalization with a hand-written backward pass, for any memory order.
+
+Batch normalization cancels the bias of the layer before it, so the kernel `convolution` gives that bias a gradient of
+exactly zero. Autograd leaves rounding noise there, which Adam can magnify.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,12 @@
 
 A hook may differentiate the output with respect to the features, also twice. So the library computes only the body,
 up to the features, and PyTorch the few flat layers of the head.
+
+When a step hook runs the model, the library normally computes the pass. The PyTorch module computes it instead if:
+
+- the input needs a gradient, or has another shape than the training examples;
+- the hook calls `per_example_gradients`, as DP-SGD does beside a hook that changes the loss;
+- the hook reads `step.features` of a model that has an output at each time step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Curves for a screen. Of a long run, only the rounds with the extremes are read, so that no spike is lost."""
+"""Curves for a screen. Of a long run, only the rounds with the extremes are read, so that no spike is lost.
+
+The list of runs and a run's page read such an outline. *Compare*, and charts whose x axis is not the round, read every
+value.
+"""
 
 from __future__ import annotations
 

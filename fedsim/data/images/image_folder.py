@@ -97,10 +97,15 @@ class ImageFolder(DatasetConfig):
     background: Literal["white", "black"] | None = field(default=None, metadata=ADDED_LATER)
     """The color behind transparent pixels. The default is white, or black if the drawings are white."""
     rename_labels: Mapping[str, str] | None = field(default=None, metadata=ADDED_LATER)
-    """Class names for folders, e.g. {Cat: cat}. Folders with the same class name become one class."""
+    """Class names for folders, e.g. {Cat: cat}. Folders with the same class name become one class. By default, `Cat` in
+    one client's folder and `cat` in another's are one class, and {Cat: Cat} keeps them apart. They are two classes if
+    they lie in the same folder, and so are single letters such as `A` and `a`."""
     masks: bool | None = field(default=None, metadata=ADDED_LATER)
     """Whether the targets are segmentation masks. By default they are if a folder such as `masks` or `labels` lies
-    beside `images`."""
+    beside `images`. In a mask, a palette index or a small number is the class. Gray levels at least 16 apart, colors,
+    and palettes that differ between files are sorted and numbered from 0, so the levels 0, 128 and 255 become the
+    classes 0, 1 and 2. `task.ignore_index` refers to these new numbers. In black and white masks with blurred edges, as
+    in a JPEG file, levels of 128 and above are class 1."""
     channels: ClassVar[int] = 3
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:

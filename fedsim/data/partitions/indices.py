@@ -52,7 +52,12 @@ class Indices(PooledDataPartition):
     path: InputPath
     """A JSON file or a printed Python dict with a list of indices for each client: `[[0, 3], [1, 2]]` or
     `{"0": [0, 3], "1": [1, 2]}`. A client may have `{"train": [0], "test": [3]}` instead. Clients are numbered in the
-    order of numeric keys, or else of the file."""
+    order of numeric keys, or else of the file. The keys are their names. `{"train": [[0]], "test": [[3]]}` works too,
+    and lists under `val` are not used. An index is a position in the saved training data, in which rows that
+    `missing: drop` removes still count. If any index is in both a `train` and a `test` list, all `test` indices refer
+    to the dataset's separate test set. Without a separate test set, an index is a position among all examples. The
+    global test set is then the `test` lists, or else the examples that no client lists, with a warning, or else
+    `test_fraction` of the examples."""
     folder: str = field(default=".", compare=False, repr=False, metadata={"internal": True})
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -72,8 +72,11 @@ class TableOptions(DatasetConfig):
     clients, each client is evaluated on its own rows."""
     missing: MissingValuePolicy = field(default="error", metadata=ADDED_LATER)
     """What to do with empty cells and `?`: stop with an error, drop the row, or impute the median or the most frequent
-    category. With `window`, `impute` carries the last reading forward, and a filled value is never a target.
-    Except under `drop`, an empty cell among several labels is an unknown target if `task.ignore_index` is set."""
+    category. With `window`, `impute` carries the last reading forward, and a filled value is never a target. Except
+    under `drop`, an empty cell among several labels is an unknown target if `task.ignore_index` is set. With `window`,
+    a gap before a recording's first reading gets the median of the client's training rows, or its most frequent
+    category. A client without any reading gets that of all clients, with a warning. The rows of `test_path` are
+    recordings of their own."""
     missing_values: tuple[float | str, ...] | None = field(default=None, metadata=ADDED_LATER)
     """Codes that mean a missing feature or label, such as `[-200, ERR]`. `[]` turns off the warning about likely
     codes."""
@@ -93,8 +96,11 @@ class TableOptions(DatasetConfig):
     sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The name of the sheet to read from an Excel workbook. The default is the sheet that has the label column."""
     text: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
-    """The column of text for the model's tokenizer. Without `label`, a language model is trained on all its tokens.
-    A cell may hold a list of chat messages, of which the assistant's turns count in the loss."""
+    """The column of text for the model's tokenizer. Without `label`, a language model is trained on all its tokens. A
+    cell may hold a list of chat messages, of which the assistant's turns count in the loss. Texts are padded on the
+    side that leaves the model's output unchanged, with a warning if neither does. BART's and T5's classifiers need
+    equally many end tokens in all texts. If some texts contain `</s>`, fedsim therefore warns, and reads the special
+    tokens inside all texts as ordinary characters."""
     text_pair: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of the second text of a pair that is classified, such as the hypothesis to the premise in `text`."""
     prompt: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
@@ -104,7 +110,9 @@ class TableOptions(DatasetConfig):
     response: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of responses, which a language model learns to give to the prompts."""
     max_length: Annotated[int, Ge(2)] | None = field(default=None, metadata=ADDED_LATER)
-    """The maximum number of tokens in a text, or in a prompt with its response. The default is the model's limit."""
+    """The maximum number of tokens in a text, or in a prompt with its response. The default is the model's limit. A
+    longer example loses the end of its response. If that would leave the response less than half of `max_length`, the
+    start of the prompt is cut too."""
 
     time: Annotated[str, MinLen(1)] | Annotated[tuple[str, ...], MinLen(1)] | None = field(
         default=None, metadata=ADDED_LATER
@@ -113,15 +121,24 @@ class TableOptions(DatasetConfig):
     `[year, month, day, hour]`. They are no features by default."""
     time_format: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The format of `time` in the codes of `strptime`, such as "%d/%m/%Y", if it is ambiguous or unusual. Spaces
-    separate several columns. `number` reads plain numbers."""
+    separate several columns. `number` reads plain numbers. The format may leave out the time of day. fedsim asks for
+    this key if the day and the month can be swapped in all rows. If a less common reading fits too, as for `23-01-31`
+    or `31012023`, it looks at the order of the rows, and warns unless that confirms the common one. It also warns if
+    numbers rise and then jump back, as a day of the year does, or if a 12-hour clock lacks AM and PM. It stops if times
+    of day pass midnight, or dates without a year pass New Year."""
     repeated_times: RepeatedTimes = field(default="auto", metadata=ADDED_LATER)
     """What to do with the rows of a recording that have the same time: stop with an error, keep the first or the last
-    in the file, or average their numbers. `auto` keeps all rows, but is an error with `window`."""
+    in the file, or average their numbers. `auto` keeps all rows, but is an error with `window`. `mean` keeps the first
+    category or class. The key applies before `missing`, so `first` and `last` may keep a row with a gap, whereas `mean`
+    skips missing readings."""
     recording: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column that tells a client's recordings apart, such as its machines. Each is split by time, and no window
     spans two. It is no feature by default."""
     short_clients: Literal["error", "drop"] = field(default="error", metadata=ADDED_LATER)
-    """What to do with clients that have no training window: stop with an error, or leave them out and name them."""
+    """What to do with clients that have no training window: stop with an error, or leave them out and name them. The
+    others are numbered without them, so a list with a value for each client, such as `participation.probabilities`,
+    must omit them too. A tuning trial has fewer training rows, so it may leave out further clients. It then rejects
+    such a list, unless you shorten the window or remove those clients from both the log and the list."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows. It is the
     default with `time`, `recording` or `window`. Otherwise they are drawn at random, and `random` confirms that.

@@ -1,4 +1,10 @@
-"""The progress of a comparison as lines of text: its phase, and while it tunes a line for each method."""
+"""The progress of a comparison as lines of text: its phase, and while it tunes a line for each method.
+
+The remaining time appears once a run has finished, each method of the current phase has begun, and a twentieth of the
+work has been timed. It allows for what each method's rounds have cost so far. During tuning, a method that is not tuned
+counts as an average one. If trials end very quickly, the best scores and the dashboard's maps skip some updates, so
+that they take at most 2% of the study's time.
+"""
 
 from __future__ import annotations
 
