@@ -37,7 +37,11 @@ pytestmark = pytest.mark.slow
 
 BENCHMARK_ROWS = 15
 CARBON_MATRIX = "av-mat_nonlinear-optimization-cvxpy_w-no-w_a-0.1.csv"
-REAL_FILES = {
+SENSING_FILES = {
+    name: digest
+    for digest, name in map(str.split, Path(__file__).with_name("extrasensory.sha256").read_text().splitlines())
+}
+REAL_FILES = SENSING_FILES | {
     "processed.cleveland.data": "a74b7efa387bc9d108d7d0115d831fe9b414b29ae7124f331b622b4efa0427c8",
     "processed.hungarian.data": "d1ad108f785768cd3d7e82dc522e6f5a61eea93cccfb3a46ee8076f73fc3d796",
     "processed.switzerland.data": "834a405ccf5b66ab4056bb77794adc8df0b7125186454c0a1d002d33c6c3b314",
@@ -217,7 +221,11 @@ def write_shakespeare(folder: Path) -> None:
 
 @cache
 def write_sensing_users(base: Path) -> Path:
-    return write_users(base / "extrasensory", 3, 200)
+    """Write made-up users under the names of the real ones."""
+    folder = write_users(base / "extrasensory", len(SENSING_FILES), 40)
+    for file, name in zip(sorted(folder.iterdir()), SENSING_FILES, strict=True):
+        file.rename(folder / name)
+    return folder
 
 
 @pytest.fixture
