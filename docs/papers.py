@@ -26,6 +26,16 @@ from card_reports import (
     format_saved_table,
     format_time,
 )
+from fleets import (
+    FLEETS,
+    SIMULATED,
+    describe_margins,
+    draw_gains,
+    read_settings,
+    tabulate_gains,
+    tabulate_losses,
+    tabulate_methods,
+)
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
 from rare_clients import (
     AVERAGED,
@@ -41,7 +51,6 @@ from rare_clients import (
     tabulate_fleet,
     tabulate_focus,
     tabulate_gossip,
-    tabulate_headline,
     tabulate_margins,
     tabulate_recent,
     tabulate_remedies,
@@ -108,7 +117,7 @@ def save_results(folders: Sequence[str]) -> None:
         name = result["card"]
         overrides = [*OVERRIDES.get(name, ())]
         is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
-        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, FOCUS, *AVERAGED, *REMEDIES) and is_changed:
+        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *FLEETS, FOCUS, *AVERAGED, *REMEDIES) and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         if name in SOURCES and not any(table["metric"] in ("published", "summary") for table in result["tables"]):
@@ -119,6 +128,8 @@ def save_results(folders: Sequence[str]) -> None:
         if name == FEDVARP:
             records = list_builtin_cards()[name].parent / "results" / f"{name}.jsonl"
             draw_curves(result, [records, Path(folder, RECORDS_FILE)], FOLDER / "figures" / f"{name}.png")
+        if name in (*FLEETS, SIMULATED):
+            draw_gains(read_settings(_read_results()), FOLDER / "figures" / "gain-by-label-shift.png")
 
 
 def _read_results() -> dict[str, Result]:
@@ -150,12 +161,16 @@ def build_pages() -> dict[str, str]:
     results = [*_read_results().values()]
     recorded = {result["card"]: result for result in results if "runs" in result}
     missing = [name for name in list_builtin_cards() if name not in {result["card"] for result in results}]
+    settings = read_settings(recorded)
     blocks = {
         "claims": format_overview(results),
         "not run": format_missing_cards(missing),
         "experiments": _format_experiments(recorded),
         "published": _format_published(recorded),
-        "headline table": join_cells(*tabulate_headline(recorded)),
+        "undertuned": describe_margins(settings),
+        "gains": join_cells(*tabulate_gains(settings)),
+        "losses": join_cells(*tabulate_losses(settings)),
+        "methods": join_cells(*tabulate_methods(settings)),
         "headline numbers": _count_experiments(recorded),
         "changed": _format_changes(recorded),
         "first runs smoothed": format_smoothed_first_runs(),

@@ -28,19 +28,8 @@ GOSSIP_METRICS = {
     "Gossip": ["test_accuracy", "node_accuracy_mean"],
     "Gossip with balance": ["test_accuracy", "node_accuracy_mean"],
 }
-HEADLINE_METHODS = {
-    "FedAvg": "FedAvg",
-    "`fedavgm`": "FedAvgM",
-    "`fedstale_recent`": RECENT,
-    "FedAU": "FedAU",
-    "FedStale": "FedStale",
-    "FedVARP": "FedVARP",
-    "FOCUS": "FOCUS",
-    "Gossip (`rare`)": "Gossip with balance",
-}
-"""The README's columns, with their labels in the cards."""
 UNDERTUNED = 1.5
-"""A method on the phones is undertuned if its margin exceeds this many points."""
+"""A method is undertuned if its margin exceeds this many points."""
 Result = Mapping[str, Any]
 
 
@@ -61,7 +50,7 @@ class Column:
         parts = []
         for paired in self.metrics.values():
             mean = paired.intervals[label]
-            parts.append(f"{mean.mean:.1f}{_mark(paired, label)}" if mean.count else "–")
+            parts.append(f"{mean.mean:.1f}{mark(paired, label)}" if mean.count else "–")
         accuracy = self.metrics["test_accuracy"]
         diverged = len(accuracy.values[label]) - accuracy.intervals[label].count
         text = " / ".join(parts)
@@ -76,27 +65,27 @@ def read_columns(results: Mapping[str, Result], cards: Mapping[str, str]) -> lis
             entries = comparison["strategies"]
             if any(f"{entry['label']}, {setting}" in results[name]["not_run"] for entry in entries):
                 continue
-            metrics = {metric: _pair(comparison, metric) for metric in METRICS if metric in entries[0]["measures"]}
+            metrics = {metric: pair(comparison, metric) for metric in METRICS if metric in entries[0]["measures"]}
             # Both series have the setting `unequal`, and the second has more methods.
             columns[task, setting] = Column(f"{task}, {setting}" if task else setting, metrics)
     return [*columns.values()]
 
 
-def _pair(comparison: Result, metric: str = "test_accuracy", without: tuple[int, ...] = ()) -> Paired:
-    """Pair a metric by seed, in percent, with the card's baseline. Tuning margins apply only to the test accuracy."""
+def pair(comparison: Result, metric: str = "test_accuracy", without: tuple[int, ...] = ()) -> Paired:
+    """Pair a metric by seed, in percent, with the card's baseline. Tuning margins apply only to the tuned metric."""
     scores = {}
     for entry in comparison["strategies"]:
         values = zip(comparison["seeds"], _read_percent(entry, metric).values(), strict=True)
         scores[entry["label"]] = {seed: value for seed, value in values if seed not in without}
     margins = {}
-    if metric == "test_accuracy" and (tuning := comparison.get("tuning")):
+    if (tuning := comparison.get("tuning")) and metric == tuning["metric"]:
         margins = {label: 100 * margin for label, margin in tuning["margins"].items() if margin is not None}
     level = comparison["difference_level"]
     family = round((1 - CONFIDENCE_LEVEL) / (1 - level))
     return Paired(scores, comparison["baseline"], level=level, family=family, margins=margins, better="higher")
 
 
-def _mark(paired: Paired, label: str) -> str:
+def mark(paired: Paired, label: str) -> str:
     """Return a filled triangle if a difference survives the loser's margin, and a hollow one if it is only measured."""
     decision = paired.decisions.get(label)
     if decision is None or decision.outcome == "undecided":
@@ -107,7 +96,8 @@ def _mark(paired: Paired, label: str) -> str:
     return "△" if is_ahead else "▽"
 
 
-def _format_margin(paired: Paired, label: str) -> str:
+def format_margin(paired: Paired, label: str) -> str:
+    """Format a method's tuning margin, in points."""
     return f"{paired.margins[label]:.1f}" if label in paired.margins else "unknown"
 
 
@@ -127,7 +117,7 @@ def tabulate_margins(columns: list[Column]) -> tuple[list[str], list[list[str]]]
     """Return a header, and a row with each method's tuning margins."""
     pairs = [column.metrics["test_accuracy"] for column in columns]
     rows = [
-        [label, *(_format_margin(paired, label) if label in paired.values else "" for paired in pairs)]
+        [label, *(format_margin(paired, label) if label in paired.values else "" for paired in pairs)]
         for label in columns[0].labels
     ]
     return ["tuning margin", *(column.title for column in columns)], rows
@@ -150,35 +140,18 @@ def tabulate_gossip(results: Mapping[str, Result]) -> tuple[list[str], list[list
     return ["mean model / own models", "FedAvg", "`churn`", "`rare`", "GB sent by FedAvg / `churn` / `rare`"], rows
 
 
-def tabulate_headline(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
-    """Return a header, and the main methods' accuracies, verdicts and margins on the phones and under `unequal`."""
-    comparisons = {
-        "Real phones": [results[FLEET]["comparison"]],
-        "Rare clients hold other classes": [results[name]["settings"]["unequal"] for name in ("rare-clients", FOCUS)],
-    }
-    rows = []
-    for title, cards in comparisons.items():
-        pairs = [_pair(comparison) for comparison in cards]
-        cells = []
-        for label in HEADLINE_METHODS.values():
-            paired = next(paired for paired in pairs if label in paired.values)
-            cells.append(f"{paired.intervals[label].mean:.1f}{_mark(paired, label)} ({_format_margin(paired, label)})")
-        rows.append([title, *cells])
-    return ["CIFAR-10: % correct (tuning margin)", *HEADLINE_METHODS], rows
-
-
 def tabulate_fleet(results: Mapping[str, Result]) -> tuple[list[str], list[list[str]]]:
     """Return a header, and a row for each method on the real phones."""
     comparison = results[FLEET]["comparison"]
-    paired = _pair(comparison)
+    paired = pair(comparison)
     rows = []
     for entry in comparison["strategies"]:
         label = entry["label"]
         average, difference, latest, rarest = _format_averaged(entry)
-        margin = _format_margin(paired, label)
+        margin = format_margin(paired, label)
         if paired.margins.get(label, 0) > UNDERTUNED:
             margin += ", undertuned"
-        rows.append([label, average + _mark(paired, label), difference, margin, latest, rarest])
+        rows.append([label, average + mark(paired, label), difference, margin, latest, rarest])
     header = ["real phones", "average model", "difference to FedAvg", "tuning margin", "latest model", "rarest tenth"]
     return header, rows
 
@@ -190,9 +163,9 @@ def tabulate_recent(results: Mapping[str, Result]) -> tuple[list[str], list[list
         comparisons |= {f"{task}, {setting}": found for setting, found in results[name]["settings"].items()}
     rows = []
     for title, comparison in comparisons.items():
-        pairs = [_pair(comparison), _pair(comparison, without=PILOT_SEEDS)]
-        gains = [_format_interval(paired.differences[RECENT]) + _mark(paired, RECENT) for paired in pairs]
-        rows.append([title, *gains, _format_margin(pairs[0], "FedAvg")])
+        pairs = [pair(comparison), pair(comparison, without=PILOT_SEEDS)]
+        gains = [_format_interval(paired.differences[RECENT]) + mark(paired, RECENT) for paired in pairs]
+        rows.append([title, *gains, format_margin(pairs[0], "FedAvg")])
     return ["gain over FedAvg", "all ten seeds", "without the pilot's seeds", "FedAvg's margin"], rows
 
 
@@ -202,7 +175,7 @@ def tabulate_remedies(results: Mapping[str, Result]) -> tuple[list[str], list[li
     comparisons = {"real phones": phones["comparison"], **absences["settings"]}
     rows = []
     for title, comparison in comparisons.items():
-        paired = _pair(comparison)
+        paired = pair(comparison)
         for label, accuracy in paired.intervals.items():
             difference = "baseline" if label == RECENT else _format_interval(paired.differences[label])
             rows.append([f"{title}, {label}", f"{accuracy.mean:.1f}", difference])
@@ -217,7 +190,7 @@ def tabulate_focus(results: Mapping[str, Result]) -> tuple[list[str], list[list[
         for label in column.labels:
             difference = "baseline" if label == "FedAvg" else _format_interval(paired.differences[label])
             rows.append(
-                [f"{column.title}, {label}", column.format_cell(label), difference, _format_margin(paired, label)]
+                [f"{column.title}, {label}", column.format_cell(label), difference, format_margin(paired, label)]
             )
     return ["CIFAR-10", "all data / rarest tenth", "difference to FedAvg", "tuning margin"], rows
 

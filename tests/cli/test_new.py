@@ -34,7 +34,8 @@ def test_the_template_shows_the_start_that_the_manual_recommends():
     text = re.sub(rf"^# ({re.escape(line)}|compare:|tune:)", r"\1", text, flags=re.MULTILINE)
     Path("x.yaml").write_text(text)
     scenario = load("x.yaml")
-    assert (scenario.strategy.name, len(scenario.compare), scenario.tune.budget) == ("fedavgm", 3, "auto")
+    assert (scenario.strategy.name, scenario.strategy.server_optimizer.momentum) == ("fedstale_recent", 0.75)
+    assert (len(scenario.compare), scenario.tune.budget, scenario.tune.momentum) == (3, "auto", True)
 
 
 @pytest.mark.parametrize(

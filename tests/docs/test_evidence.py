@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from PIL import Image
 from scipy.stats import ttest_rel
 
 from fedsim.analysis.cards.records import read_records
@@ -17,10 +18,15 @@ from fedsim.study.tuning.searches.space import Axis, Space
 
 ROOT = Path(__file__).parents[2]
 RECENT = "FedStale-recent"
-LABELS = {"`fedavgm`": "FedAvgM", "`fedstale_recent`": RECENT, "Gossip (`rare`)": "Gossip with balance"}
+CANDIDATES = ("FedAvg", "FedAvgM", RECENT)
+SENSORS = "fleet-extrasensory"
+FLEETS = {"fleet-phones": 2, "fleet-skype": 2, "fleet-letter": 4, SENSORS: 1}
+"""Each card's number of settings."""
+MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
     "strategy.server_lr": Axis((1,)),
+    MOMENTUM: Axis((0.9,), "momentum"),
     "strategy.beta": Axis((0.5,), "number", high=1),
     "strategy.cutoff": Axis((50,), "integer", low=1),
 }
@@ -36,17 +42,23 @@ def read_card(card):
 
 
 def score(run):
-    return np.nan if run.exit_code else 100 * np.mean(run.curves["test_accuracy"][1][-5:])
+    """Return the tuned metric in percent. Only ExtraSensory has a macro F1."""
+    if run.exit_code:
+        return np.nan
+    metric, last = ("test_f1_macro", 3) if "test_f1_macro" in run.curves else ("test_accuracy", 5)
+    return 100 * np.mean(run.curves[metric][1][-last:])
 
 
 def list_scores(runs):
     return [score(run) for run in runs if run.trial is None]
 
 
-def compute_gain(entries, label):
-    """Return the interval of a gain over FedAvg, with Bonferroni's correction."""
+def compute_gain(card, setting, label):
+    """Return the interval of a gain over FedAvg, with Bonferroni's correction for all of the card's methods."""
+    entries = read_card(card)[setting]
+    methods = max(map(len, read_card(card).values()))
     test = ttest_rel(list_scores(entries[label]), list_scores(entries["FedAvg"]))
-    return test.confidence_interval(1 - 0.05 / (len(entries) - 1))
+    return test.confidence_interval(1 - 0.05 / (methods - 1))
 
 
 def compute_margin(card, setting, label):
@@ -70,7 +82,7 @@ def read_saved(card):
 def derive_mark(card, setting, label):
     if label == "FedAvg":
         return ""
-    low, high = compute_gain(read_card(card)[setting], label)
+    low, high = compute_gain(card, setting, label)
     if low > 0:
         return "▲" if low > compute_margin(card, setting, "FedAvg") else "△"
     if high < 0:
@@ -78,47 +90,89 @@ def derive_mark(card, setting, label):
     return ""
 
 
+def read_block(page, block):
+    return (ROOT / page).read_text("utf-8").partition(f"<!-- {block} -->")[2].partition("<!-- end -->")[0].strip()
+
+
 def read_table(page, block):
-    text = (ROOT / page).read_text("utf-8").partition(f"<!-- {block} -->")[2].partition("<!-- end -->")[0]
-    header, _, *rows = (re.split(r" *\| *", line.strip("| ")) for line in text.strip().splitlines())
+    header, _, *rows = (re.split(r" *\| *", line.strip("| ")) for line in read_block(page, block).splitlines())
     return header, rows
 
 
-@pytest.mark.parametrize(("row", "card", "setting"), [(0, "real-fleet", ""), (1, "rare-clients", "unequal")])
-def test_each_cell_of_the_readme_has_the_mean_verdict_and_margin_of_the_records(row, card, setting):
-    header, rows = read_table("README.md", "headline table")
-    assert (len(header), len(rows)) == (9, 2)
-    for name, cell in zip(header[1:], rows[row][1:], strict=True):
-        label = LABELS.get(name, name)
-        source = card if label in read_card(card)[setting] else "rare-clients-focus"
-        mean = np.mean(list_scores(read_card(source)[setting][label]))
-        assert cell == f"{mean:.1f}{derive_mark(source, setting, label)} ({compute_margin(source, setting, label):.1f})"
+def read_figure():
+    with Image.open(ROOT / "docs/figures/gain-by-label-shift.png") as image:
+        points = json.loads(image.info["Description"])
+    return {(point["card"], point["setting"], point["method"]): point for point in points}
 
 
-def test_a_large_margin_on_the_phones_is_called_undertuned():
-    _, rows = read_table("docs/explanation/rare-clients.md", "fleet")
-    expected = {label: compute_margin("real-fleet", "", label) > 1.5 for label in read_card("real-fleet")[""]}
-    assert {row[0]: "undertuned" in row[3] for row in rows} == expected
+def read_shifts():
+    table = pd.read_csv(ROOT / "scenarios/cards/results/label-shifts.csv", keep_default_na=False)
+    return table.set_index(["card", "setting", "seed"]).label_shift
+
+
+def test_each_row_of_the_phones_has_the_mean_verdict_and_margin_of_the_records():
+    _, rows = read_table("scenarios/cards/benchmark.md", "fleet")
+    entries = read_card("real-fleet")[""]
+    assert {row[0] for row in rows} == {*entries}
+    for label, average, _, margin, *_ in rows:
+        assert average == f"{np.mean(list_scores(entries[label])):.1f}{derive_mark('real-fleet', '', label)}"
+        expected = compute_margin("real-fleet", "", label)
+        assert margin == f"{expected:.1f}" + (", undertuned" if expected > 1.5 else "")
+
+
+@pytest.mark.parametrize(("card", "settings"), FLEETS.items())
+def test_each_setting_has_the_three_candidates_and_ten_fresh_seeds(card, settings):
+    assert len(read_card(card)) == settings
+    for entries in read_card(card).values():
+        assert entries.keys() >= {*CANDIDATES}
+        for runs in entries.values():
+            assert [run.seed for run in runs if run.trial is None] == [*range(31, 41)]
+
+
+def test_the_figure_has_the_gains_and_shifts_of_the_records():
+    shifts = read_shifts().groupby(["card", "setting"]).mean()
+    expected = {}
+    for card in (*FLEETS, "rare-clients"):
+        for setting, entries in read_card(card).items():
+            for label in entries.keys() - {"FedAvg"} if card in FLEETS else CANDIDATES[1:]:
+                low, high = compute_gain(card, setting, label)
+                expected[card, setting, label] = pytest.approx([shifts[card, setting], low, (low + high) / 2, high])
+    drawn = {key: [point[name] for name in ("shift", "low", "gain", "high")] for key, point in read_figure().items()}
+    assert drawn == expected
+
+
+def test_each_run_of_fedavg_has_its_label_shift_beside_the_records():
+    shifts = read_shifts()
+    for card in (*FLEETS, "rare-clients"):
+        runs = [run for entries in read_card(card).values() for run in entries["FedAvg"] if run.trial is None]
+        assert sorted(shifts[card].index) == sorted((run.setting, run.seed) for run in runs)
+        # The records of `rare-clients` have no shift of their own.
+        for run in runs if card in FLEETS else ():
+            assert shifts[card, run.setting, run.seed] == pytest.approx(run.summary["label_shift"]["value"], abs=1e-6)
+
+
+def test_the_caption_names_the_undertuned_methods_of_the_figure():
+    drawn = {(card, setting, label) for card, setting, method in read_figure() for label in ("FedAvg", method)}
+    undertuned = {label.removesuffix(" with balance") for *where, label in drawn if compute_margin(*where, label) > 1.5}
+    assert {*re.findall(r"Fed[\w-]+|Gossip", read_block("README.md", "undertuned"))} == undertuned
 
 
 def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings():
-    settings = [
-        entries
-        for card in ("real-fleet", "rare-clients", "rare-clients-fashion")
-        for entries in read_card(card).values()
-    ]
+    cards = ("real-fleet", "rare-clients", "rare-clients-fashion")
+    settings = [(card, setting) for card in cards for setting in read_card(card)]
     assert len(settings) == 7
-    assert min(compute_gain(entries, RECENT).low for entries in settings) > -1
+    assert min(compute_gain(*where, RECENT).low for where in settings) > -1
 
 
-def test_the_recommended_start_has_the_smallest_worst_loss_on_cifar():
-    settings = [entries for card in ("real-fleet", "rare-clients") for entries in read_card(card).values()]
-    means = pd.DataFrame({label: np.mean(list_scores(runs)) for label, runs in entries.items()} for entries in settings)
-    worst = means.rsub(means.max(axis=1), axis=0).dropna(axis=1).max()
-    assert worst.idxmin() == "FedAvgM"
-    assert worst[["FedAvgM", RECENT]].round(1).tolist() == [2.7, 3.4]
+def test_the_recommended_start_has_the_smallest_worst_loss_in_accuracy_on_the_fleets():
+    settings = [entries for card in FLEETS if card != SENSORS for entries in read_card(card).values()]
+    means = pd.DataFrame({label: np.mean(list_scores(entries[label])) for label in CANDIDATES} for entries in settings)
+    worst = means.rsub(means.max(axis=1), axis=0).max()
+    _, rows = read_table("docs/explanation/rare-clients.md", "losses")
+    assert {label: loss for label, loss, *_ in rows} == worst.map("{:.1f}".format).to_dict()
+    name = worst.idxmin().lower().replace("-", "_")
     for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
-        assert "**Start with `fedavgm`" in (ROOT / page).read_text("utf-8")
+        assert re.findall(r"\*\*Start with `(\w+)`", (ROOT / page).read_text("utf-8")) == [name]
 
 
 @pytest.mark.parametrize("label", ["FedAvg", "FedVARP"])

@@ -62,10 +62,10 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended start: use the next line in place of the section below it, and a quarter of FedAvg's `client.lr`.
-# strategy: {name: fedavgm, server_lr: 2}
-# If rare clients hold other classes than frequent ones, try this at FedAvg's `client.lr`:
-# strategy: {name: fedstale_recent, server_lr: 2}
+# Recommended start: the next line in place of `strategy`, a quarter of FedAvg's `client.lr`, and `server` below.
+# strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {momentum: 0.75}}
+# This is often as good or better, unless rare clients hold other classes than frequent ones:
+# strategy: {name: fedavgm, server_lr: 2, server_optimizer: {momentum: 0.8}}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
   normalise: participants   # or population, or inverse_probability (unbiased)
@@ -73,7 +73,7 @@ strategy:
   server_lr: 1.0
   # server_optimizer: {kind: adam}            # or momentum, yogi, amplify, fedhyper, ...
 
-# server: {average_rounds: 20}                # score and save an average of the server's recent models
+# server: {average_rounds: 10}                # score and save an average of the server's recent models
 
 evaluate: {every: 10}       # rounds between evaluations on the test data; the last round is always evaluated
 
@@ -87,9 +87,12 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # metrics: {store: runs/fedsim.db}            # the database of all runs
 # checkpoint: {every: 20}                     # `fedsim resume` continues from the last checkpoint
 # on_client_error: drop                       # treat a failing client as crashed; default: fail
-# compare: [fedavg, fedavgm, fedstale_recent] # the entries of `fedsim compare`, in place of `strategy`
-# seeds: 10                                   # its number of seeds
-# tune: auto                                  # each entry first searches for its learning rates
+
+# For `fedsim compare`, in place of `strategy`. The first entry is plain FedAvg, which gets no momentum.
+# compare: [{name: fedavg, server_optimizer: null}, fedavgm, fedstale_recent]
+# seeds: 10
+# tune: {budget: auto, momentum: true}        # each entry first searches for its learning rates and server momentum
+
 # sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # a grid of nine runs for `fedsim sweep`
 """
 )
