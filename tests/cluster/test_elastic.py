@@ -4,6 +4,7 @@ The functions that `lab.call` runs have a process of their own, so they need not
 """
 
 import time
+from functools import partial
 
 import pytest
 
@@ -224,11 +225,19 @@ def lose_hosts_before_round_1(lab, folder, deaths):
 
     has_started, victims = RayActorPool.has_started, {0: 1, 1: deaths}
 
+    def is_dead(actor):  # A host may still answer after `ray.kill` has returned.
+        try:
+            ray.get(actor.report_startup.remote())
+        except ray.exceptions.RayActorError as error:
+            return isinstance(error, ray.exceptions.ActorDiedError)
+        return False
+
     def kill_some(pool, host, wait_s=0.0):
         for victim in victims if host == 1 else ():
             if victims[victim]:
                 victims[victim] -= 1
                 ray.kill(pool.actors[victim])
+                wait_until(partial(is_dead, pool.actors[victim]))
                 pool._startups[1] = pool.actors[1].report_startup.remote()
         return has_started(pool, host, 60.0)
 
