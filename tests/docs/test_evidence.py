@@ -121,10 +121,11 @@ def test_each_row_of_the_phones_has_the_mean_verdict_and_margin_of_the_records()
 
 
 @pytest.mark.parametrize(("card", "settings"), FLEETS.items())
-def test_each_setting_has_the_three_candidates_and_ten_fresh_seeds(card, settings):
+def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
+    others = ("FedVARP", "FedStale", "FedAU", "Gossip with balance") if card == "fleet-phones" else ()
     assert len(read_card(card)) == settings
     for entries in read_card(card).values():
-        assert entries.keys() >= {*CANDIDATES}
+        assert entries.keys() == {*CANDIDATES, *others}
         for runs in entries.values():
             assert [run.seed for run in runs if run.trial is None] == [*range(31, 41)]
 
