@@ -13,8 +13,9 @@ from PIL import Image
 from scipy.stats import ttest_rel
 
 from fedsim.analysis.cards.records import read_records
-from fedsim.analysis.results.tuning_margin import estimate_margin
-from fedsim.study.tuning.searches.space import Axis, Space
+from fedsim.study.tuning.searches.climb import Climb
+from fedsim.study.tuning.searches.closing import Closing
+from fedsim.study.tuning.searches.space import Axis, Scale, Space
 
 ROOT = Path(__file__).parents[2]
 RECENT = "FedStale-recent"
@@ -26,7 +27,7 @@ MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
     "strategy.server_lr": Axis((1,)),
-    MOMENTUM: Axis((0.9,), "momentum"),
+    MOMENTUM: Axis((0,), "momentum"),
     "strategy.beta": Axis((0.5,), "number", high=1),
     "strategy.cutoff": Axis((50,), "integer", low=1),
 }
@@ -66,12 +67,14 @@ def compute_margin(card, setting, label):
     keys = [key for key in AXES if key in trials[0].trial]
     scores = defaultdict(list)
     for run in trials:
-        scores[tuple(run.trial[key] for key in keys)].append(score(run))
+        scores[tuple(run.trial[key] for key in keys)].append(score(run) / 100)
     # The test of the shipped results checks that the recorded trials lead to this choice.
     saved = read_saved(card)
     tried = (saved["settings"][setting] if setting else saved["comparison"])["tuning"]["tried"]
     (choice,) = (trial["values"] for trial in tried if trial["picked"] and trial["label"] == label)
-    return estimate_margin(scores, tuple(choice[key] for key in keys), Space([AXES[key] for key in keys]).list_near)
+    axes = AXES | ({MOMENTUM: Axis((0.9,), "momentum")} if label == "FedAvgM" else {})
+    search, space = Closing() if card in FLEETS else Climb(), Space([axes[key] for key in keys])
+    return 100 * search.measure_margin(space, scores, tuple(choice[key] for key in keys), Scale(perfect=1))
 
 
 @cache
@@ -150,6 +153,26 @@ def test_each_run_of_fedavg_has_its_label_shift_beside_the_records():
         # The records of `rare-clients` have no shift of their own.
         for run in runs if card in FLEETS else ():
             assert shifts[card, run.setting, run.seed] == pytest.approx(run.summary["label_shift"]["value"], abs=1e-6)
+
+
+def test_each_row_of_the_fleets_has_the_score_verdict_and_margin_of_the_records():
+    _, rows = read_table("scenarios/cards/benchmark.md", "methods")
+    shown = [
+        (label.partition(" (")[0], mean, re.sub("[^▲△▼▽]", "", gain), margin)
+        for _, label, mean, gain, margin, *_ in rows
+    ]
+    expected = [
+        (
+            label,
+            f"{np.mean(list_scores(runs)):.1f}",
+            derive_mark(card, setting, label),
+            f"{compute_margin(card, setting, label):.1f}",
+        )
+        for card in FLEETS
+        for setting, entries in read_card(card).items()
+        for label, runs in entries.items()
+    ]
+    assert sorted(shown) == sorted(expected)
 
 
 def test_the_caption_names_the_undertuned_methods_of_the_figure():
