@@ -160,7 +160,8 @@ def describe_margins(settings: Sequence[Setting]) -> str:
     listed = ", ".join(f"{name} ({', '.join(letters[panel] for panel in found)})" for name, found in panels.items())
     return (
         "*Bars are 95% intervals over ten seeds. Overlapping points are moved sideways, and the rows' scales differ. "
-        f"More tuning might add over {UNDERTUNED} points in some panels: {listed}.*"
+        f"Panel {letters[next(one.panel for one in settings if one.card == SIMULATED)]} omits further methods. "
+        f"More tuning might add over {UNDERTUNED} points in these panels: {listed}.*"
     )
 
 

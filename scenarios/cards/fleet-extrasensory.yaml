@@ -42,7 +42,7 @@ evaluate: {every: 12}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Three strategies with tuned server momentum on ExtraSensory, with its users' own charging times
+  title: Three strategies on ExtraSensory, with its users' own charging times
   source: {paper: "fedsim's own benchmark, with the data of Vaizman, Ellis and Lanckriet, IEEE Pervasive Computing 2017"}
   files: >-
     the .csv.gz files of ExtraSensory's "features and labels" (extrasensory.ucsd.edu) in data/extrasensory of the

@@ -55,7 +55,7 @@ evaluate: {every: 10, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Three strategies with tuned server momentum on a table of letters and two real fleets, without and with a tie
+  title: Three strategies on a table of letters and two real fleets, without and with a tie
   source: {paper: "fedsim's own benchmark, with the logs of FLASH (Yang et al., WWW 2021) and of Guha, Daswani and Jain, IPTPS 2006"}
   ours:
     - >-

@@ -59,7 +59,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Seven strategies with tuned server momentum on CIFAR-10 and real phones, without and with a tie
+  title: Seven strategies on CIFAR-10 and real phones, without and with a tie
   source: {paper: "fedsim's own benchmark, with the phones of FLASH (Yang et al., WWW 2021), as converted by dhruvsgarg/flame"}
   ours:
     - >-

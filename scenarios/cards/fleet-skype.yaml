@@ -52,7 +52,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Three strategies with tuned server momentum on CIFAR-10 and Skype's peers, without and with a tie
+  title: Three strategies on CIFAR-10 and Skype's peers, without and with a tie
   source: {paper: "fedsim's own benchmark, with the log of Guha, Daswani and Jain, IPTPS 2006"}
   ours:
     - >-

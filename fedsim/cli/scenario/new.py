@@ -62,9 +62,10 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended start: the next line in place of `strategy`, a quarter of FedAvg's `client.lr`, and `server` below.
+# Recommended start: replace `strategy` with the next line, and uncomment `server` below. Take a quarter of the
+# `client.lr` that suits FedAvg at `server_lr: 2`.
 # strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {momentum: 0.75}}
-# This is often as good or better, unless rare clients hold other classes than frequent ones:
+# At the same rate, FedAvgM is often as good, unless rare clients hold other classes than frequent ones:
 # strategy: {name: fedavgm, server_lr: 2, server_optimizer: {momentum: 0.8}}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
