@@ -16,8 +16,8 @@ LINK_BETWEEN_FOLDERS = re.compile(r"(\]\((?:\.\./)*)\.\./(?:docs|scenarios)/")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the reports to the site."""
-    for path in sorted(SCENARIOS.glob("cards/**/*.md")):
+    """Add the reports, and the tables that they link to, to the site."""
+    for path in sorted([*SCENARIOS.glob("cards/**/*.md"), *SCENARIOS.glob("cards/**/*.csv")]):
         name = path.relative_to(SCENARIOS).as_posix()
         files.append(File(name, str(SCENARIOS), config.site_dir, config.use_directory_urls))
     return files
