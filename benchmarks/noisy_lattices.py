@@ -17,6 +17,10 @@ The protocol of each lattice was fixed before it was recorded:
 - A choice ends at chance if it is at most five points above the untrained model.
 - The race's thresholds come from the development scenarios alone. The searches of a row share their seeds, so they are
   not independent.
+
+On runs of 20 or 100 rounds with fresh seeds, the race ends over three points below a good start in 3.1% of its
+searches, and the pattern search in 14.8%. From a rate 64 times too small and too large, the shares are 16.4% and 18.7%
+for the race, and 24.4% and 21.0% for the pattern search.
 """
 
 from __future__ import annotations

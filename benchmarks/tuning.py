@@ -12,6 +12,9 @@ Each of six small scenarios has three methods, and every tuner chooses both rate
 
 The chosen rates are then scored by the test accuracy on five fresh seeds. No run is trained twice. The pattern
 search was revised once, after ten of the 18 pairs of scenario and method had been seen.
+
+From a bad start, the pattern search ends 0.2 points below an exhaustive grid on average, and 8.7 at worst. Optuna's TPE
+ends 1.1 and 11.6 below it.
 """
 
 from __future__ import annotations

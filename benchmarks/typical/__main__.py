@@ -56,14 +56,13 @@ def report_own_models(
     results, rows = {}, []
     measure(Workload(LeNet, examples=1_200, rounds=1), folder)
     for label in labels:
-        work = ALL_WORKLOADS[label]
-        results[label] = result = measure(work, folder, rounds, with_compile=with_compile)
+        results[label] = result = measure(ALL_WORKLOADS[label], folder, rounds, with_compile=with_compile)
         speed = f"{result['speed']:.2f} ({min(result['ratios']):.2f} to {max(result['ratios']):.2f})"
-        rows.append([label, speed, f"{work.aim or MIN_OWN_SPEED:.2f}"])
+        rows.append([label, speed])
         if with_compile:
             rows[-1] += [f"{result['compiled_speed']:.2f}", f"{result['compile_s']:.0f}"]
         print(*rows[-1], result["kernel"], sep=" | ", file=sys.stderr)
-    header = ["Speed over the plain loop", "fedsim (range)", "Aim"]
+    header = ["Speed over the plain loop", "fedsim (range)"]
     if with_compile:
         header += ["The loop with `torch.compile`", "Time to compile, s"]
     text = table(header, rows)

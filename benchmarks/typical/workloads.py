@@ -27,8 +27,6 @@ class Workload:
     strategy: str = "fedavg"
     adam: bool = False
     augment: bool = False
-    aim: float | None = None
-    """The speed over the plain loop that fedsim aims at."""
 
     @property
     def lr(self) -> float:
@@ -57,10 +55,10 @@ WORKLOADS = {
 EXTRA_WORKLOADS = {"batchnorm-functions": Workload(models.FunctionalBatchNormCnn, examples=12_000, rounds=4)}
 """Variants that the geometric mean leaves out."""
 OWN_WORKLOADS = {
-    "encoder-vit": Workload(own_models.EncoderViT, "color", 6_400, 4, aim=1.3),
-    "plain-vit": Workload(own_models.PlainViT, "color", 6_400, 4, aim=1.3),
-    "mixer": Workload(own_models.Mixer, "color", 6_400, 4, aim=1.15),
-    "convnext": Workload(own_models.ConvNeXt, "color", 6_400, 4, aim=1.15),
+    "encoder-vit": Workload(own_models.EncoderViT, "color", 6_400, 4),
+    "plain-vit": Workload(own_models.PlainViT, "color", 6_400, 4),
+    "mixer": Workload(own_models.Mixer, "color", 6_400, 4),
+    "convnext": Workload(own_models.ConvNeXt, "color", 6_400, 4),
     "gpt": Workload(own_models.CharGpt, "text", 6_400, 4),
     "efficientnet": Workload(own_models.EfficientNet, "color", 6_400, 4),
 }

@@ -8,8 +8,9 @@ from statistics import fmean
 import numpy as np
 import pytest
 
+from benchmarks import noisy_lattices
 from benchmarks.lattice import train_lattice
-from benchmarks.noisy_lattices import FRESH, KNOWN, LAST, README, RECORDS, load_lattices, replay_all, tabulate
+from benchmarks.noisy_lattices import FRESH, KNOWN, LAST, README, load_lattices, replay_all, tabulate
 from benchmarks.tuning import COMMON, SCENARIOS, train
 from fedsim.metrics.collapse import describe_collapsed_seeds
 from fedsim.scenario import from_dict
@@ -140,7 +141,7 @@ def test_on_the_first_held_out_seeds_the_race_seldom_spoils_a_good_start_and_lea
 def test_the_published_shares_are_those_of_the_replay():
     rows = [line.split(" | ") for line in tabulate(replay_part(FRESH)).splitlines() if "%" in line]
     good, less, more = (row[4].split(" / ") for row in rows)
-    text = " ".join(RECORDS.with_name("results.md").read_text().split())
+    text = " ".join(noisy_lattices.__doc__.split())
     assert f"in {good[0]} of its searches, and the pattern search in {good[1]}" in text
     assert f"{less[0]} and {more[0]} for the race, and {less[1]} and {more[1]}" in text
 
