@@ -101,9 +101,11 @@ def _list_promising(space: Space, scores: Scores, fit: Fit[Point]) -> list[Point
     """Return the leader's untried neighbors, by the mean score of their own. One in unknown territory comes first."""
     leader = rank_means(scores, fit)[0]
     worst = min(fit.means.values(), default=0.0)
+    # Validating an untried point would build its scenario.
+    tried = Space(space.axes, lambda point: point in scores)
 
     def guess(point: Point) -> float:
-        known = [fit.means.get(other, worst) for other in space.list_near(point) if other in scores and other != leader]
+        known = [fit.means.get(other, worst) for other in tried.list_near(point) if other != leader]
         return fmean(known) if known else inf
 
     return sorted((point for point in space.list_near(leader) if point not in scores), key=guess, reverse=True)
