@@ -11,6 +11,7 @@ from pathlib import Path
 import httpx
 import pandas as pd
 import pytest
+import yaml
 from sqlalchemy import make_url
 
 import fedsim
@@ -118,7 +119,8 @@ def test_a_study_arrives_whole_both_live_and_by_sync(kind, is_readme, request, c
             with Store("runs/fedsim.db") as local:
                 dashboard = view_dashboard(Client(create_app(local), "localhost").get)
             table, frame = command("table", "runs/study").out, fedsim.load("runs")
-            assert [len(dashboard[0]), len(dashboard[0][0])] == [2, 5 if is_readme else 2]
+            methods = (yaml.safe_load(README_STUDY.read_text()) if is_readme else study)["compare"]
+            assert [len(dashboard[0]), len(dashboard[0][0])] == [2, len(methods)]
             assert is_readme or MARKUP in table
             for is_synced in (False, True):
                 if is_synced:
