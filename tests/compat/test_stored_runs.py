@@ -130,8 +130,8 @@ def test_the_machine_that_wrote_a_release_compares_bits(unpack: Unpack) -> None:
     unpack("0.11")
     summary = json.loads(Path("runs/exact/summary.json").read_text())
     stored, here = summary["machine"], set_reproducible_numerics()
-    is_same = all(stored[key] == here[key] for key in ("torch", "processor", "cpu_capability"))
-    if not (is_same and summary["versions"]["numpy"] == np.__version__ and mkl.has_branch(stored["mkl_cbwr"])):
+    is_same = all(stored[key] == here.get(key) for key in ("torch", "processor", "cpu_capability", "mkl_cbwr"))
+    if not (is_same and summary["versions"]["numpy"] == np.__version__):
         pytest.skip("another machine wrote this release")
     assert is_bitwise("any run")
 
