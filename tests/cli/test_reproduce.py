@@ -261,13 +261,16 @@ def test_every_card_without_results_loads_in_both_forms() -> None:
             assert load_paper_reproduction_card(name).name == name
 
 
+LARGE_RESULTS = "rare-clients", "fleet-phones", "fleet-skype", "fleet-extrasensory"
+
+
 @pytest.mark.usefixtures("stand_ins")
 @pytest.mark.slow
-@pytest.mark.parametrize("is_largest", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_shipped_results_have_the_protocols_of_their_cards(is_largest):
+@pytest.mark.parametrize("is_large", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_shipped_results_have_the_protocols_of_their_cards(is_large):
     """Otherwise the pages show stale numbers, and `--add` trains every baseline again."""
     files = sorted((list_builtin_cards()["rare-clients"].parent / "results").glob("*.jsonl"))
-    files = [file for file in files if (file.stem == "rare-clients") == is_largest]
+    files = [file for file in files if (file.stem in LARGE_RESULTS) == is_large]
     assert files
     for file in files:
         records = read_records(file).values()
