@@ -137,6 +137,9 @@ class Recording:
             return
         if report.failed:  # This includes an error in a fixture, and the crash of a worker.
             self.verdicts[report.nodeid] = "failed"
+            # pytest prints the reason only at the end, which may be hours away.
+            with self.file.with_suffix(".log").open("a") as log:
+                print(f"== {report.nodeid} at {self.shared['tree']}", report.longreprtext, sep="\n", file=log)
         elif report.when == "call" and (report.passed or hasattr(report, "wasxfail")):
             self.verdicts[report.nodeid] = "passed"
         has_ended = report.failed or report.when == "teardown"

@@ -65,6 +65,8 @@ def check(*arguments, **variables):
 
 def test_a_killed_run_continues_and_a_fix_repeats_only_what_is_due():
     assert check(KILL="1")[0] == 9
+    (log,) = Path(".git/full-checks").glob("*.log")
+    assert 'assert "FIXED" in os.environ' in log.read_text()
     assert check() == (1, 3, 2, 1)
     assert check("--count") == (1, 3, 2, 1)
     Path("fix.txt").write_text("fix")
