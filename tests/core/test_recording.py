@@ -57,7 +57,8 @@ def check(*arguments, **variables):
     """Return the exit code, and the counts of passed, failed and never run."""
     plugins = ["-p", "xdist", "-p", "tests.recording", "-p", "no:cacheprovider"]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-    command = [sys.executable, "-m", "pytest", *plugins, *arguments]
+    # Without a folder of its own, pytest would end by deleting the gigabytes that earlier runs have left.
+    command = [sys.executable, "-m", "pytest", *plugins, "--basetemp=.git/tmp", *arguments]
     done = subprocess.run(command, env=environment | variables, capture_output=True, text=True)
     last_line = done.stdout.strip().rpartition("\n")[2]
     return done.returncode, *(int(word) for word in last_line.partition(": ")[2].split() if word.isdigit())
