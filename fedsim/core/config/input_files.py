@@ -34,6 +34,8 @@ FOLDER_SUFFIX = "/"
 """The suffix that marks an input's role (its key in `inputs`) as a whole folder with all files below it."""
 DOWNLOAD_PREFIX = "downloaded:"
 """The prefix that marks an input's role (its key in `inputs`) as a file that every machine downloads itself."""
+PYTORCH_SUFFIX = " of torch"
+"""The end of the role of PyTorch's METADATA file, which is an input if a scenario names one of PyTorch's classes."""
 
 
 @dataclass(frozen=True)
@@ -94,9 +96,9 @@ class HashedInputFile:
     def is_copied_to_other_machines(self) -> bool:
         """Whether this input file of a run is copied to cluster machines and to cloud storage.
 
-        Folders and downloaded files are not copied.
+        Folders, downloaded files and PyTorch's METADATA file are not copied.
         """
-        return not self.is_folder and not self.role.startswith(DOWNLOAD_PREFIX)
+        return not (self.is_folder or self.role.startswith(DOWNLOAD_PREFIX) or self.role.endswith(PYTORCH_SUFFIX))
 
 
 _transfer: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
@@ -265,6 +267,10 @@ def hash_input_file(file: InputFile, known: Sequence[HashedInputFile] = ()) -> H
     ------
     ScenarioError : the input cannot be read, or it keeps changing.
     """
+    # Every run may continue with another PyTorch. One that has it as an input keeps the hash with which it began.
+    for entry in known if file.role.endswith(PYTORCH_SUFFIX) else ():
+        if (entry.key, entry.role) == (file.key, file.role):
+            return entry
     path = os.path.abspath(file.path)
     transfer = _transfer.get()
     if transfer is not None:  # record the path that the file has on the original machine
