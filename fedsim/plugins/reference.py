@@ -402,13 +402,16 @@ def _find_package_metadata(dotted: str, name: str) -> dict[str, Path]:
     top = dotted.partition(".")[0]
     # The cache key is sys.path, which determines what is installed.
     names = _map_packages_to_distributions(tuple(sys.path)).get(top, ()) if top != "fedsim" else ()
-    metadata_files = {}
-    for distribution in names:
-        files = metadata.distribution(distribution).files or ()
-        about = next((f for f in files if f.name == "METADATA" and ".dist-info" in str(f.parent)), None)
-        if about is not None:
-            metadata_files[f"{dotted}:{name} of {distribution}"] = Path(str(about.locate()))
-    return metadata_files
+    files = {package: _locate_metadata(package, metadata.version(package), tuple(sys.path)) for package in names}
+    return {f"{dotted}:{name} of {package}": file for package, file in files.items() if file is not None}
+
+
+@lru_cache(maxsize=64)
+def _locate_metadata(distribution: str, _version: str, _path: tuple[str, ...]) -> Path | None:
+    # PyTorch lists over ten thousand files, and a study looks for each of its scenarios.
+    files = metadata.distribution(distribution).files or ()
+    about = next((f for f in files if f.name == "METADATA" and ".dist-info" in str(f.parent)), None)
+    return None if about is None else Path(str(about.locate()))
 
 
 @lru_cache(maxsize=4)

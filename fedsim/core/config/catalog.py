@@ -43,6 +43,11 @@ def _read_module(package: str, module: str, key: str, accept: Callable[[type], b
     return classes
 
 
+@cache
+def _list_modules(*folders: str) -> frozenset[str]:
+    return frozenset(module.name for module in iter_modules(folders) if not module.ispkg)
+
+
 class LazyClasses(Mapping[str, type]):
     """A catalog that is read only to list it, or to look up a name that is not that of a module in `packages`.
 
@@ -65,9 +70,8 @@ class LazyClasses(Mapping[str, type]):
 
     def _find_in_own_module(self, name: str) -> type | None:
         for package in self._packages:
-            for module in iter_modules(import_module(package).__path__):
-                if module.name == name and not module.ispkg:
-                    return _read_module(package, name, self._key, lambda cls: issubclass(cls, self._base)).get(name)
+            if name in _list_modules(*import_module(package).__path__):
+                return _read_module(package, name, self._key, lambda cls: issubclass(cls, self._base)).get(name)
         return None
 
     def __iter__(self) -> Iterator[str]:
