@@ -261,7 +261,14 @@ def test_every_card_without_results_loads_in_both_forms() -> None:
             assert load_paper_reproduction_card(name).name == name
 
 
-LARGE_RESULTS = "rare-clients", "fleet-phones", "fleet-skype", "fleet-extrasensory"
+LARGE_RESULTS = (
+    "rare-clients",
+    "rare-clients-fashion",
+    "fleet-phones",
+    "fleet-skype",
+    "fleet-letter",
+    "fleet-extrasensory",
+)
 
 
 @pytest.mark.usefixtures("stand_ins")
