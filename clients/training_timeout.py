@@ -14,6 +14,7 @@ from time import monotonic
 from types import FrameType
 
 from fedsim.models.modules import torch_private
+from fedsim.system.signals import count_running_imports
 
 MAX_IMPORT_S = 5.0
 """How long a timeout waits for an import to end."""
@@ -37,7 +38,7 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
 
     def on_alarm(signum: int, frame: FrameType | None) -> None:
         # An interrupted import leaves a broken module, on which all later clients of this process would fail.
-        if _is_importing(frame) and monotonic() < began + seconds + MAX_IMPORT_S:
+        if count_running_imports(frame) and monotonic() < began + seconds + MAX_IMPORT_S:
             return
         raise ClientTimeoutError(f"local training took longer than {seconds:g} s (client.timeout_s)")
 
@@ -50,9 +51,3 @@ def enforce_deadline(seconds: float | None) -> Iterator[None]:
         # Stop the timer first: a late alarm could kill the process once the old handler is back.
         signal.setitimer(signal.ITIMER_REAL, 0.0)
         signal.signal(signal.SIGALRM, previous_handler)
-
-
-def _is_importing(frame: FrameType | None) -> bool:
-    while frame is not None and frame.f_code.co_name != "_find_and_load":
-        frame = frame.f_back
-    return frame is not None

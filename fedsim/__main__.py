@@ -16,21 +16,21 @@ def main() -> int:
         return 2
     try:
         from fedsim.system import garbage_collection
+        from fedsim.system.signals import get_stop_signals
 
         garbage_collection.raise_gc_threshold()
-        from fedsim.cli import main as command_line
+        with get_stop_signals().install_handlers():
+            from fedsim.cli import main as command_line
 
-        code = command_line()
+            code = command_line()
         garbage_collection.skip_garbage_collection_at_exit()
-    except KeyboardInterrupt:
-        sys.stderr.write("interrupted\n")
-        code = 130
-    except RuntimeError as error:
-        # Python 3.11 wraps a signal that arrives while an import creates a class.
-        if not isinstance(error.__cause__, KeyboardInterrupt):
+    except (KeyboardInterrupt, RuntimeError) as error:
+        # Python 3.11 wraps a signal that arrives while it creates a class.
+        stop = error.__cause__ if isinstance(error, RuntimeError) else error
+        if not isinstance(stop, KeyboardInterrupt):
             raise
-        sys.stderr.write(f"{str(error.__cause__) or 'interrupted'}\n")
-        code = getattr(error.__cause__, "exit_code", 130)
+        sys.stderr.write(f"{str(stop) or 'interrupted'}\n")
+        code = getattr(stop, "exit_code", 130)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The work is done; a late Ctrl-C would only print a traceback.
     return code
 

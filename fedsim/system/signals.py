@@ -1,4 +1,4 @@
-"""Handle Ctrl-C, SIGTERM and SIGHUP: stop as soon as possible, but never in the middle of a write."""
+"""Handle Ctrl-C, SIGTERM and SIGHUP: stop as soon as possible, but never in the middle of a write or an import."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from typing import Any
 
 EXIT_CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 143}
 """The signals that stop a run cleanly, and their exit codes. A closed terminal (SIGHUP) is treated like SIGTERM."""
+
+_IMPORT_FUNCTION = "_find_and_load"
 
 
 class Stopped(KeyboardInterrupt):
@@ -45,6 +47,7 @@ class StopSignals:
     def __init__(self) -> None:
         self.ignores_second_signal = False
         self._depth = 0
+        self._outer_imports = 0
         self._received: int | None = None
         self._is_deferred = False
         self._previous_handlers: dict[signal.Signals, Any] = {}
@@ -57,9 +60,20 @@ class StopSignals:
                 return
             os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleanup, because it may be what hangs
         self._received = signum
-        self._is_deferred = self._depth > 0
-        if not self._is_deferred:
-            raise Stopped(signum)
+        self._is_deferred = True
+        if self._depth > 0:
+            return
+        if count_running_imports(frame) > self._outer_imports:
+            # An exception inside an import can abort the process (PyTorch), become another error (NumPy) or get lost.
+            sys.setprofile(self._stop_after_import)
+        else:
+            self.raise_deferred_signal()
+
+    def _stop_after_import(self, frame: FrameType, event: str, _: object) -> None:
+        is_end_of_import = event == "return" and frame.f_code.co_name == _IMPORT_FUNCTION
+        if is_end_of_import and count_running_imports(frame.f_back) <= self._outer_imports:
+            sys.setprofile(None)
+            self.raise_deferred_signal()
 
     def _defer_signal_from_finalizer(self, unraisable: sys.UnraisableHookArgs) -> None:
         """Remember a stop signal, such as Ctrl-C, that arrived during a `__del__` method, so that it is raised later.
@@ -81,6 +95,8 @@ class StopSignals:
         if outermost:
             self._received = None
             self._is_deferred = False
+            # A module may start a run while it is imported. A signal must not wait for the end of that import.
+            self._outer_imports = count_running_imports(sys._getframe())
             handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _is_sighup_ignored()]
             self._hook = sys.unraisablehook
             sys.unraisablehook = self._defer_signal_from_finalizer
@@ -126,6 +142,16 @@ class StopSignals:
         if self._is_deferred and self._received is not None:
             self._is_deferred = False
             raise Stopped(self._received)
+
+
+def count_running_imports(frame: FrameType | None) -> int:
+    """Return how many unfinished imports have led to `frame`."""
+    count = 0
+    while frame is not None:
+        if frame.f_code.co_name == _IMPORT_FUNCTION:
+            count += 1
+        frame = frame.f_back
+    return count
 
 
 def _is_sighup_ignored() -> bool:
