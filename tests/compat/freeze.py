@@ -1,10 +1,10 @@
-"""Freeze a release: record its public surface and the files it writes, for the tests in this folder.
+"""Freeze a release: record the files that it writes, for the tests in this folder.
 
-    python -m tests.compat.freeze COMMIT [RELEASE]
+    python -m tests.compat.freeze COMMIT RELEASE [stored | added | predictions]
 
-This checks COMMIT out into a temporary folder, runs `surface.py` and `write_files.py` with that code, and writes
-`releases/VERSION/surface.json` and `releases/VERSION/stored.tar.xz`. Commit both files and never edit them.
-RELEASE, such as 0.3, is needed if the commit states another version.
+This checks COMMIT out into a temporary folder, and runs `write_files.py` and `predictions.py` with that code. They
+write `stored.tar.xz` and `stored-predictions.json.xz` in `releases/RELEASE`. Commit both files and never edit them.
+`added` writes further runs of a release that is frozen already. Record their `predictions` with the latest release.
 """
 
 from __future__ import annotations
@@ -44,28 +44,42 @@ def _anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if "__pycache__" in entry.name else entry.replace(uid=0, gid=0, uname="", gname="", deep=False)
 
 
-def freeze(commit: str, release: str | None = None) -> Path:
-    """Write the files of a release and return their folder."""
+def run_script(tree: Path, project: Path, script: str, *arguments: str | Path) -> None:
+    environment = os.environ | {"PYTHONPATH": str(tree)}
+    subprocess.run([sys.executable, "-P", HERE / script, *arguments], cwd=project, env=environment, check=True)
+
+
+def write_archive(tree: Path, release: str, name: str) -> None:
+    # Runs record this path. It is removed below, so that every test opens runs that were moved.
+    project = Path(tempfile.gettempdir()) / f"fedsim-{release}" / "project"
+    project.mkdir(parents=True)
+    try:
+        run_script(tree, project, "write_files.py", release, name)
+        (RELEASES / release).mkdir(exist_ok=True)
+        with tarfile.open(RELEASES / release / f"{name}.tar.xz", "w:xz") as archive:
+            archive.add(project, "project", filter=_anonymous)
+    finally:
+        shutil.rmtree(project.parent)
+
+
+def record_predictions(tree: Path) -> None:
+    """Record what the models of each archive without such a record predict with the code in `tree`."""
+    for archive in sorted(RELEASES.glob("*/*.tar.xz")):
+        record = archive.with_name(archive.name.replace(".tar.xz", "-predictions.json.xz"))
+        if not record.exists():
+            with tempfile.TemporaryDirectory() as name:
+                subprocess.run(["tar", "-xf", archive, "--no-same-owner"], cwd=name, check=True)
+                run_script(tree, Path(name, "project"), "predictions.py", record)
+
+
+def freeze(commit: str, release: str, what: str = "stored") -> None:
     with tempfile.TemporaryDirectory() as name:
         tree = Path(name)
-        version = check_out(commit, tree)
-        release = release or ".".join(version.split(".")[:2])
-        out = RELEASES / release
-        out.mkdir(exist_ok=True)
-        # Runs record this path. It is removed below, so that every test opens runs that were moved.
-        project = Path(tempfile.gettempdir()) / f"fedsim-{release}" / "project"
-        project.mkdir(parents=True)
-        try:
-            environment = os.environ | {"PYTHONPATH": str(tree)}
-            for script, *arguments in (("surface.py", tree, out / "surface.json"), ("write_files.py", release)):
-                subprocess.run(
-                    [sys.executable, "-P", HERE / script, *arguments], cwd=project, env=environment, check=True
-                )
-            with tarfile.open(out / "stored.tar.xz", "w:xz") as archive:
-                archive.add(project, "project", filter=_anonymous)
-        finally:
-            shutil.rmtree(project.parent)
-    return out
+        check_out(commit, tree)
+        if what != "predictions":
+            write_archive(tree, release, what)
+        if what != "added":
+            record_predictions(tree)
 
 
 if __name__ == "__main__":

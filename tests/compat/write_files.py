@@ -88,6 +88,11 @@ KINDS = BASE | {"data": PATIENTS | {"label": "kind"}}
 SIGMOID = {"model": {"name": "./scales.py:Sigmoid"}, "task": {"loss": "torch.nn:BCELoss"}}
 LOG_SOFTMAX = {"model": {"name": "./scales.py:LogSoftmax"}, "task": {"loss": "torch.nn:NLLLoss"}}
 POISSON = {"model": {"name": "linear-regression"}, "task": {"loss": "torch.nn:PoissonNLLLoss"}}
+DECAY = {"client": BASE["client"] | {"lr_decay": 0.5}}
+RARE = BASE | {"participation": {"kind": "bernoulli", "probabilities": [0.9, 0.5, 0.5, 0.1]}}
+ORDERS = {"dataset": "table", "path": "data/orders.csv", "clients": 4, "label": "late", "features": ["a", "b"]}
+SHOPS = {"dataset": "table", "label": "größe", "client": "shop"}
+DAYS = {"kind": "trace", "file": "days.csv", "round_s": 3600, "time_format": "%d/%m/%Y"}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -204,8 +209,42 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         },
         "focus": TOY | {"strategy": {"name": "focus"}, "client": {"local_steps": 1, "lr": 0.125}},
     },
+    "0.12": {
+        "plain-gossip": TOY | {"strategy": {"name": "gossip"}},
+        "idle-peers": RARE | {"strategy": {"name": "gossip", "preset": "churn"}},
+        "unbounded": TOY | {"strategy": ESTIMATING},
+        "unbounded-fedavg": TOY | {"strategy": ESTIMATING | {"name": "fedavg"}},
+        "unbounded-fedvarp": TOY | {"strategy": ESTIMATING | {"name": "fedvarp"}},
+        "unbounded-fedsteer": BASE | {"strategy": ESTIMATING | {"name": "fedsteer"}},
+        "decayed": BASE | DECAY | {"strategy": {"name": "fedstale"}},
+        "decayed-mimic": BASE | DECAY | {"strategy": {"name": "mimic"}},
+        "decayed-ace": BASE | DECAY | BUFFERED | {"strategy": {"name": "ace"}},
+        "server-adam": BASE | {"strategy": {"name": "fedavg", "server_optimizer": "adam"}},
+        "client-adam": BASE | {"client": {"local_steps": 2, "batch_size": 8, "optimizer": "adam"}},
+        "unbuffered": TOY | {"strategy": {"name": "fedbuff"}},
+        "tied": DATED | UNEQUAL | {"participation": DATED["participation"] | {"tie": 1}},
+        "positive": BASE | {"data": PATIENTS | {"label": "outcome"}, "task": {"positive": "fraud", "score": "recall"}},
+        "row-id": BASE | {"data": {key: value for key, value in ORDERS.items() if key != "features"}},
+        "prices": BASE | {"data": ORDERS | {"label": "price"}},
+        "cp1252": BASE | {"data": SHOPS | {"path": "data/cp1252.csv"}},
+        "utf-16": BASE | {"data": SHOPS | {"path": "data/utf-16.csv"}},
+        "days": TOY | {"participation": DAYS},
+    },
 }
 """Scenarios by the first release that supports them."""
+NUMBERED = {"dataset": "image_folder", "path": "data/numbered", "size": 4, "clients": 4}
+CLINICS = {"dataset": "table", "path": "data/clinics.csv", "client": "site", "label": "ill", "missing": "impute"}
+ADDED: dict[str, dict[str, dict[str, Any]]] = {
+    "0.3": {"numbered-classes": BASE | {"data": NUMBERED}},
+    "0.11": {
+        "held-out-scaling": BASE
+        | {
+            "data": CLINICS | {"normalise": "channel", "test_per_client": 0.2},
+            "evaluate": {"every": 2, "clients": "all", "held_out": 0.25},
+        }
+    },
+}
+"""The runs in `added.tar.xz`. Each shows a fault that only a later release corrected."""
 # Without `engine`, so that each release uses its own default.
 STUDY = {key: value for key, value in TOY.items() if key != "engine"} | {"devices": {"steps_per_s": 2}}
 COMPARE = STUDY | {"compare": [{"name": "fedavg"}, {"name": "fedstale", "beta": 0.25}]}
@@ -492,6 +531,41 @@ def write_inputs(release: str) -> None:
     if is_since(release, "0.11"):
         Path("scales.py").write_text(SCALES)
         write_patients(generator)
+    if is_since(release, "0.12"):
+        write_exports(generator)
+
+
+def write_exports(generator: np.random.Generator) -> None:
+    """Write tables with a row ID, whole prices, other encodings, and days before months."""
+    rows = ["order_id,a,b,price,late\n"]
+    for row in range(120):
+        a, b = generator.normal(size=2).round(3)
+        rows.append(f"{1000 + row},{a},{b},{int(100 + 30 * a)},{int(row >= 60)}\n")
+    Path("data/orders.csv").write_text("".join(rows))
+    rows = [f"café {row % 4},{row % 7},{'groß' if row % 7 > 3 else 'mäßig'}\n" for row in range(80)]
+    for encoding in "cp1252", "utf-16":
+        Path(f"data/{encoding}.csv").write_text("shop,a,größe\n" + "".join(rows), encoding=encoding)
+    rows = [f"{device},01/02/2024 0{device}:00,01/02/2024 0{device + 4}:00\n" for device in range(4)]
+    Path("days.csv").write_text("device,start,end\n" + "".join(rows))
+
+
+def write_added_inputs() -> None:
+    """Write class folders whose order as text is not that as numbers, and sites that differ in every column."""
+    from PIL import Image
+
+    generator = np.random.default_rng(0)
+    for channel, name in enumerate(("1", "2", "10")):
+        Path("data/numbered", name).mkdir(parents=True)
+        for number in range(16):
+            pixels = generator.integers(0, 64, (4, 4, 3), np.uint8)
+            pixels[..., channel] += 128
+            Image.fromarray(pixels).save(f"data/numbered/{name}/{number}.png")
+    rows = ["site,a,b,ward,ill\n"]
+    for row in range(160):
+        site = row % 4
+        a, b = generator.normal(5 * site, size=2).round(3)
+        rows.append(f"s{site},{a},{b if row % 7 else ''},ward {site + row // 4 % 2},{int(a > 5 * site)}\n")
+    Path("data/clinics.csv").write_text("".join(rows))
 
 
 def write_patients(generator: np.random.Generator) -> None:
@@ -546,22 +620,25 @@ def write_branch() -> None:
         command("branch", "runs/exact", *changes, "--out", f"{folder}/slower")
 
 
+def write_run(name: str, scenario: dict[str, Any]) -> None:
+    file = scenario_file(name, scenario)
+    command("run", file, "--out", f"runs/{name}", "--quiet")
+    command("run", file, "--out", f"longer/{name}", "--set", f"rounds={MORE_ROUNDS}", "--quiet")
+    expected = Path("expected", name)
+    expected.mkdir(parents=True)
+    for result in ("params.npz", "rounds.csv"):
+        shutil.copy(f"longer/{name}/{result}", expected)
+    shutil.rmtree("longer")
+
+
 def write_runs(release: str) -> None:
     for first, scenarios in RUNS.items():
         for name, scenario in scenarios.items() if is_since(release, first) else ():
             # Only 0.1 read bytes without `divide_by`.
             divided = {"data": scenario["data"] | {"divide_by": 1}} if name == "bytes" and release != "0.1" else {}
             # Only 0.1 stopped on `update_norm`.
-            if name == "stop" and release != "0.1":
-                continue
-            file = scenario_file(name, scenario | divided)
-            command("run", file, "--out", f"runs/{name}", "--quiet")
-            command("run", file, "--out", f"longer/{name}", "--set", f"rounds={MORE_ROUNDS}", "--quiet")
-            expected = Path("expected", name)
-            expected.mkdir(parents=True)
-            for result in ("params.npz", "rounds.csv"):
-                shutil.copy(f"longer/{name}/{result}", expected)
-    shutil.rmtree("longer")
+            if name != "stop" or release == "0.1":
+                write_run(name, scenario | divided)
 
 
 def write_interrupted_tuning(release: str) -> None:
@@ -601,6 +678,12 @@ def write_studies(release: str) -> None:
     if is_since(release, "0.11"):
         climbed = TUNED | {"card": CARD["card"], "tune": {"budget": 8}}
         command("reproduce", scenario_file("climbed-card", climbed), "--record", "climbed-card.jsonl", *serial)
+    if is_since(release, "0.12"):
+        for name, tune in ("auto", "auto"), ("raced", {"budget": 8, "search": "race"}):
+            file = scenario_file(name, TUNED | {"tune": tune})
+            command("compare", file, "--seeds", "2", "--out", f"finished/{name}", *serial)
+        file = scenario_file("references", HOSPITALS | {"compare": ["fedavg", "centralized", "local"]})
+        command("compare", file, "--seeds", "2", "--out", "finished/references", *serial)
     for path in [*Path().rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
         if path.suffix in (".png", ".html", ".svg", ".pdf"):
             path.unlink()
@@ -658,18 +741,28 @@ def write_spool() -> None:
     spool.close()
 
 
-if __name__ == "__main__":
-    write_inputs(sys.argv[1])
-    write_runs(sys.argv[1])
-    write_studies(sys.argv[1])
-    if is_since(sys.argv[1], "0.5"):
+def write_release(release: str) -> None:
+    write_inputs(release)
+    write_runs(release)
+    write_studies(release)
+    if is_since(release, "0.5"):
         write_deployments()
-    if is_since(sys.argv[1], "0.7"):
+    if is_since(release, "0.7"):
         write_service_database()
-    if is_since(sys.argv[1], "0.8"):
+    if is_since(release, "0.8"):
         write_branch()
         write_synced_database()
-    if is_since(sys.argv[1], "0.9"):
+    if is_since(release, "0.9"):
         command("predict", "runs/average", "data/table.csv", "--out", "predicted.csv")
     write_spool()
     Path("machine.json").write_text(json.dumps({"fingerprint": fingerprint()}))
+
+
+def write_added(release: str) -> None:
+    write_added_inputs()
+    for name, scenario in ADDED[release].items():
+        write_run(name, scenario)
+
+
+if __name__ == "__main__":
+    {"stored": write_release, "added": write_added}[sys.argv[2]](sys.argv[1])
