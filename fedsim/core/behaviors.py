@@ -25,6 +25,7 @@ RELEASES = {
     9: "0.10",
     10: "0.11",
     11: "0.12",
+    12: "0.13",
 }
 """The last release that wrote each format of the run folder. A run's recorded version is no guide: 0.3 says 0.2.0."""
 FORMATS = {release: number for number, release in RELEASES.items()}

@@ -24,7 +24,7 @@ from fedsim.core.run_files import (
     SCENARIO_FILE,
 )
 from fedsim.metrics import output_paths
-from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
@@ -81,6 +81,7 @@ def write_run_metadata(
     """
     first_format = first_format or RUN_FORMAT.version
     kernel_rules = KERNEL_RULES
+    results_version = RESULTS_VERSION
     origin = scenario.origin
     source = None if origin is None else os.path.abspath(Path(origin.folder, Path(origin.file).name))
     is_new = True
@@ -89,11 +90,13 @@ def write_run_metadata(
         is_new = False
         first_format = began.first_format
         kernel_rules = began.kernel_rules
+        results_version = began.results_version
         source = began.scenario_file
     settings = to_mapping(hide_new_passwords(scenario, folder))
     metadata = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
+        "results_version": results_version,
         "run": run,
         "began": output_paths.OriginalRunPaths.read(folder, home),
         "folder": os.path.abspath(home or folder),
@@ -161,6 +164,7 @@ class RunMetadata:
     kernel_rules : the version of the rules for choosing kernels when the run began.
     library : the version of the native library, if the run trains with it.
     scenario_file : the file from which the run began, if it is known and `scenario` lacks a password.
+    results_version : the `RESULTS_VERSION` of the release that began the run.
     """
 
     run: str
@@ -174,6 +178,7 @@ class RunMetadata:
     kernel_rules: int = KERNEL_RULES
     library: str | None = None
     scenario_file: str | None = None
+    results_version: int = RESULTS_VERSION
 
     @classmethod
     def read(cls, folder: Path) -> RunMetadata:
@@ -206,6 +211,7 @@ class RunMetadata:
             int(metadata.get("kernel_rules", 1)),
             metadata.get("native_library"),
             metadata.get("scenario_file"),
+            int(metadata.get("results_version", 0)),
         )
 
     def find_passwords(self, folder: Path) -> None:

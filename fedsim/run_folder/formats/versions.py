@@ -16,4 +16,7 @@ def _upgrade_run_metadata_from_format_1(metadata: dict[str, Any]) -> dict[str, A
 
 
 # Formats from 3 on need no conversion. Each marks the runs that read and round as one release does.
-RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, *[dict] * 9))
+RUN_FORMAT = VersionedFormat("run folder", (_upgrade_run_metadata_from_format_1, *[dict] * 10))
+
+RESULTS_VERSION = 1
+"""A release raises this if any result changes beyond rounding. A study reuses only runs that have this number."""
