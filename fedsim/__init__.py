@@ -90,7 +90,3 @@ def __dir__() -> list[str]:
 
 # Last, because it extends `__all__` and `__getattr__`.
 install_aliases()
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Work = LocalTrainingResult
-    __all__ += ["Work"]

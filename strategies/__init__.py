@@ -9,13 +9,9 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from fedsim.compat import import_old_package
 from fedsim.core import Strategy
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.strategies import clusters, corrections, hooks, objectives, robust, shorthands
-
-if __name__ == "strategies":  # Imported from a checkout by its name in release 0.1.
-    import_old_package(__name__)
 
 
 @cache

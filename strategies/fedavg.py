@@ -23,7 +23,6 @@ from typing import Annotated, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
@@ -65,7 +64,7 @@ class FedAvg(Rule[InverseProbabilities]):
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
         source = self.probabilities if self.normalise == "inverse_probability" else "known"
-        return create_inverse_probabilities(source, population, read_option(self, "cutoff"))
+        return create_inverse_probabilities(source, population, self.cutoff)
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
         weights = state.population.weights[cohort.clients]

@@ -36,7 +36,6 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import (
     Cohort,
@@ -105,7 +104,7 @@ class FedStale(Rule[FedStaleState]):
     """In a round without participants, move the model by beta H or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
-        inverse = create_inverse_probabilities(self.probabilities, population, read_option(self, "cutoff"))
+        inverse = create_inverse_probabilities(self.probabilities, population, self.cutoff)
         beta = min(INITIAL_BETA, self._largest_beta)
         if self.beta == "per_client":
             return FedStaleState(np.zeros(0), inverse, betas=np.full(population.num_clients, beta))

@@ -33,7 +33,6 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
@@ -130,7 +129,7 @@ class FedSteer(Rule[FedSteerState]):
         # Some datasets give N only when they are loaded.
         raise_first_problem("strategy", self.find_problems_in(EnvironmentInfo(0, count)))
         inverse_probabilities = inverse_probability.create_inverse_probabilities(
-            self.probabilities, population, read_option(self, "cutoff")
+            self.probabilities, population, self.cutoff
         )
         basis = np.zeros((len(core), size))
         return FedSteerState(

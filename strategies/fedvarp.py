@@ -30,7 +30,6 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.key_aliases import accept_keyword_aliases
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
@@ -73,7 +72,7 @@ class FedVARP(Rule[FedStaleState]):
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
         source = self.probabilities if self.normalise == "inverse_probability" else "known"
-        inverse = create_inverse_probabilities(source, population, read_option(self, "cutoff"))
+        inverse = create_inverse_probabilities(source, population, self.cutoff)
         return FedStaleState(np.zeros(len(params)), inverse)
 
     def ask(self, state: FedStaleState, cohort: Cohort) -> Mapping[str, SumRequest]:

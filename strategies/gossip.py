@@ -60,7 +60,6 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.compat.name_clashes import read_option, read_preset
 from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.serialization import ADDED_LATER
@@ -261,7 +260,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        return read_preset(self)
+        return PRESETS.get(self.preset or "", {})
 
     @property
     def needs(self) -> tuple[str, ...]:
@@ -278,7 +277,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
                     key,
                     f"does not keep the mean of all models, on which `tracking` relies; {remedy}, or turn tracking off",
                 )
-        if read_option(self, "balance") == "intervals" and self.asynchronous is not None:
+        if self.balance == "intervals" and self.asynchronous is not None:
             text = "`intervals` weights the models of one round against each other, which needs synchronous rounds"
             yield "balance", f"{text}; set `balance: none`, or remove `asynchronous`"
         if pulls_on_rejoin(self) and self.asynchronous is not None:
@@ -324,9 +323,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         else:
             clocks = self.asynchronous.create_training_schedule(world.seed, world.num_clients)
         ages = ModelAges.create(world.num_clients) if pulls_on_rejoin(self) else None
-        intervals = (
-            create_interval_estimator(world.num_clients) if read_option(self, "balance") == "intervals" else None
-        )
+        intervals = create_interval_estimator(world.num_clients) if self.balance == "intervals" else None
         return GossipState(PendingMessages.empty(), clocks, ages, balance_intervals=intervals)
 
     def select_training_clients(
@@ -382,20 +379,19 @@ class Gossip(TracksExplicitKeys, PeerRule):
 
 def pulls_on_rejoin(rule: Gossip) -> bool:
     """Return whether a returning client first copies a neighbor's model."""
-    return bool(read_option(rule, "rejoin") == "pull")
+    return rule.rejoin == "pull"
 
 
 def find_custom_average(rule: Gossip) -> CustomAverage | None:
     """Return the plugin under `average`, if there is one."""
-    average = read_option(rule, "average")
-    return average if isinstance(average, CustomAverage) else None
+    return rule.average if isinstance(rule.average, CustomAverage) else None
 
 
 def list_mean_changes(rule: Gossip) -> Iterator[tuple[str, str]]:
     """Yield each option that moves the mean of all models whatever the graph, and how to turn it off."""
     if pulls_on_rejoin(rule):
         yield "rejoin", "set `rejoin: keep`"
-    if read_option(rule, "balance") == "intervals":
+    if rule.balance == "intervals":
         yield "balance", "set `balance: none`"
     if find_custom_average(rule) is not None:
         yield "average", "set `average: mean`"

@@ -20,7 +20,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from fedsim.core import Strategy
 from fedsim.core.config.serialization import ADDED_LATER
@@ -117,8 +117,3 @@ class StockFlowerStrategy(Strategy):
             if part is not None and part.flower == "FedProx":
                 return float(part.options.get("proximal_mu", 0.0))
         return None
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Inner = WrappedFlowerStrategy
-    Stock = StockFlowerStrategy

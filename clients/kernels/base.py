@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -81,11 +81,6 @@ class LaneResult:
             return None if values is None else values[indices]
 
         return LaneResult(*(select(getattr(self, name)) for name in self.__dataclass_fields__))
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        velocity: npt.NDArray[np.float32] | None = optimizer_state
-        kept: npt.NDArray[np.float32] | None = optimizer_state
-        at = select_clients
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -96,10 +96,6 @@ class Verdict:
     observed: str
     applies: bool = True
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        law: str = field(init=False)
-        seen: str = field(init=False)
-
 
 RuleCheck = Callable[[Rule], Verdict]
 """A conformance check for an aggregation rule."""
@@ -161,11 +157,6 @@ class SimulationState:
     correction_state: Any
     memories: Mapping[str, Vector]
     has_participated: npt.NDArray[np.bool_]
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        seen: npt.NDArray[np.bool_] = field(init=False)
-        rule: Any = field(init=False)
-        correction: Any = field(init=False)
 
 
 def simulate(

@@ -4,8 +4,6 @@ Subclass `Rule` for a new strategy and `Correction` for a client drift correctio
 decide which clients take part, and `ClientData` for a dataset. This package does not import PyTorch, Flower or Ray.
 """
 
-from typing import TYPE_CHECKING
-
 from fedsim.core.client_hooks import (
     ClientHookInputs,
     ClientHooks,
@@ -108,12 +106,3 @@ __all__ = [
     "TrainingAdjustments",
     "Vector",
 ]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    ClientHalf = ClientHooks
-    LocalWork = LocalTrainingConfig
-    Order = ClientInstructions
-    Process = ParticipationProcess
-    Targets = TargetSpec
-    World = EnvironmentInfo
-    __all__ += ["ClientHalf", "LocalWork", "Order", "Process", "Targets", "World"]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import fsum, prod
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -135,9 +135,6 @@ class _AggregationRequest:
     def combine_replies(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
         """Add up the partial sums that the nodes (groups of clients) sent, in the given order."""
         return add_vectors(replies, allocate_sum(self.get_result_length(size, buffers)))
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        rescaled = rescale_stored_updates
 
 
 class _PerClientResultRequest(_AggregationRequest):
@@ -321,11 +318,6 @@ class LinearSum(_AggregationRequest):
         absent = np.setdiff1d(np.arange(len(memory)), clients)
         return total + self.stale[absent] @ memory[absent]
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        at = select_clients
-        same = requests_same_result_as
-        reads = reads_stored_updates
-
 
 @dataclass(frozen=True)
 class _InnerProductRequest(_AggregationRequest):
@@ -403,11 +395,6 @@ class _InnerProductRequest(_AggregationRequest):
         left, right = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
         products: Vector = (left * right).sum(axis=1)
         return products
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        at = select_clients
-        same = requests_same_result_as
-        reads = reads_stored_updates
 
 
 @dataclass(frozen=True)

@@ -19,12 +19,11 @@ from dataclasses import dataclass, field, fields, replace
 from functools import reduce
 from math import prod
 from operator import add, and_, mul, or_
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, SupportsIndex
+from typing import Annotated, Any, ClassVar, Self, SupportsIndex
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.compat.patches import is_patched
 from fedsim.core import rng
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.tagged_unions import OneOf
@@ -125,16 +124,6 @@ class ClientInstructions:
         """Whether the server sends only the model."""
         # `==` on arrays has no truth value.
         return not (self.shared or self.per_client) and self == NO_INSTRUCTIONS
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        pull: float = proximal_mu
-        silent: bool = skips_communication
-        beside = merge
-        sent = to_float32
-        empty = is_empty
-        at = select_clients
-        numbers: Mapping[str, npt.NDArray[np.float64]] = per_client
-        rate: float = lr_factor
 
 
 NO_INSTRUCTIONS = ClientInstructions()
@@ -251,12 +240,6 @@ class ClientHookInputs:
         round = self.round if self.draw_round is None else self.draw_round
         return rng.create_generator(self.setup.seed, f"hook {purpose}", round, int(client), *numbers)
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        own: Mapping[str, Rows] = field(init=False)
-        seen: npt.NDArray[np.bool_] = field(init=False)
-        numbers: Mapping[str, npt.NDArray[np.float64]] = field(init=False)
-        rate: float = lr
-
 
 @dataclass(frozen=True)
 class TrainedClients:
@@ -289,9 +272,6 @@ class TrainedClients:
     vectors: Mapping[str, Rows] = field(default_factory=dict)
     origin: Rows | None = None
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        way: npt.NDArray[np.float64] = field(init=False)
-
 
 @dataclass(frozen=True)
 class AdaptiveLrSettings:
@@ -307,9 +287,6 @@ class AdaptiveLrSettings:
     bound: float
     epsilon: float = 0.0
     server_update: npt.NDArray[Any] | None = None
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        last: npt.NDArray[Any] | None = server_update
 
 
 @dataclass(frozen=True)
@@ -427,12 +404,6 @@ class TrainingAdjustments:
         if self.draw_rounds is None:
             return round
         return self.draw_rounds if (self.draw_rounds != self.draw_rounds[0]).any() else int(self.draw_rounds[0])
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        pull: float = proximal_mu
-        pace: AdaptiveLrSettings | None = adaptive_lr
-        rate: float = lr_factor
-        taken: npt.NDArray[np.int64] | None = completed_rounds
 
 
 NO_ADJUSTMENTS = TrainingAdjustments()
@@ -559,21 +530,11 @@ class ClientHooks:
         """Whether this object runs no code on the clients."""
         return not overrides(self, *HOOK_METHODS)
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        one_model: ClassVar[str | None]
-        known = get_reference_vectors
-        memories: ClassVar[tuple[str, ...]]
-        remember = after_training
-        begin = before_training
-        idle = has_no_hooks
-        informed: ClassVar[bool]
-        gradients: ClassVar[bool]
-
 
 def overrides(hook: ClientHooks, *methods: str) -> bool:
     """Return whether a hook defines any of these methods itself."""
     cls = type(hook)
-    return any(getattr(cls, name) is not getattr(ClientHooks, name) or is_patched(cls, name) for name in methods)
+    return any(getattr(cls, name) is not getattr(ClientHooks, name) for name in methods)
 
 
 def combine_masks(

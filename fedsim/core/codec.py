@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from abc import ABC
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import floor
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
-
-from fedsim.compat.abstract import renamed_abstractmethod
 
 Row = npt.NDArray[Any]
 """A (d,) vector. Runs use float32, but a codec preserves the precision of its input."""
@@ -22,7 +20,7 @@ INDEX_BYTES = 4
 
 
 @dataclass(frozen=True, kw_only=True)
-class Codec(ABC):  # noqa: B024
+class Codec(ABC):
     """Base class of codecs, the methods that compress the vectors that clients upload.
 
     A subclass is a frozen dataclass that implements `compress` and `count_bytes`. A built-in codec also has a field
@@ -54,7 +52,7 @@ class Codec(ABC):  # noqa: B024
     unbiased: ClassVar[bool] = False
     """Whether the decoded vector equals the input in expectation."""
 
-    @renamed_abstractmethod
+    @abstractmethod
     def compress(self, vector: Row, generator: np.random.Generator) -> Row:
         """Compress and decompress a vector.
 
@@ -69,7 +67,7 @@ class Codec(ABC):  # noqa: B024
         """
         raise NotImplementedError
 
-    @renamed_abstractmethod
+    @abstractmethod
     def count_bytes(self, size: int) -> int:
         """Return the compressed size in bytes of a vector with `size` entries."""
         raise NotImplementedError
@@ -106,15 +104,6 @@ class Codec(ABC):  # noqa: B024
         The message has the form `<option name>: <what is wrong>`.
         """
         return None
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        contraction = get_contraction_factor
-        nbytes = count_bytes
-        fits = find_length_problem
-        problems = find_problems
-        code = compress
-        whole = is_lossless
-        variance = get_variance_bound
 
 
 def count_entries_after_sparsifying(k: float, size: int) -> int:

@@ -121,10 +121,6 @@ class Population(ConstantDuringRun):
             attackers=None if self.attackers is None else replace(self.attackers, mask=self.attackers.mask[clients]),
         )
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        part = select_clients
-        coins: bool = has_independent_participation
-
 
 @dataclass(frozen=True)
 class Cohort:
@@ -293,13 +289,6 @@ class Strategy(Generic[StateT]):
         """Return the weighted mean of all clients' latest updates, or None if the strategy does not keep this mean."""
         return None
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        memory_mean = get_stored_update_mean
-        needs_coins = get_option_needing_independence
-        diagnostics = build_diagnostics
-        problems = find_problems
-        remembers: ClassVar[bool]
-
 
 @dataclass(frozen=True, kw_only=True)
 class PeerRule(Strategy):
@@ -431,16 +420,6 @@ class Correction(ClientHooks, ABC, Generic[StateT]):
         The next state and the (d,) update to apply, or None to leave the model unchanged. Metrics can follow, as in
         `Rule.step`.
         """
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        exact = converges_to_optimum
-        memory_means = get_stored_vector_means
-        problems_in = find_problems_in
-        order = build_instructions
-        problems = find_problems
-        off: ClassVar[str | None]
-        everybody: ClassVar[str | None]
-        regrouped = update_after_reclustering
 
 
 AnyCorrection = Annotated[
@@ -594,13 +573,6 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
         third item (in typed code, return a `StepResult`).
         """
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        server_rate = get_server_lr
-        unbiased = is_unbiased
-        order = build_instructions
-        corrected_by = get_correction
-        forms: ClassVar[tuple[str, ...]]
-
 
 class ParticipationProcess(Protocol):
     """A participation process, which decides which clients are available in each round.
@@ -659,12 +631,3 @@ class EnvironmentInfo:
     """A hash of the scenario's input files. Empty if they have not been hashed."""
     client_names: ClientNames = field(default=ClientNames(), kw_only=True)
     """The names that the data give the clients, by which input files refer to them."""
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        content: str = input_hash
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Asked = SumRequest
-    Order = ClientInstructions
-    __all__ += ["Asked", "Order"]

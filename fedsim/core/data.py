@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from math import prod
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import Literal, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -150,12 +150,6 @@ class TargetSpec:
         ignores_padding = getattr(data, "ignores_padding", False)
         stays = getattr(data, "targets_stay_in_place", False)
         return cls(shape, data.num_classes, np.dtype(features).kind == "i", masked, input_shape, ignores_padding, stays)
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        of = from_data
-        classes: int = field(init=False)
-        integers: bool = has_integer_inputs
-        numbers = is_regression
 
 
 class ClientData(Protocol):

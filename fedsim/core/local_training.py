@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -320,12 +320,3 @@ class LocalTrainingConfig:
     def has_per_step_lr(self) -> bool:
         """Whether the learning rate changes within a round."""
         return self.schedule is not None and self.schedule.by == "step"
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        constant_rate = has_constant_lr
-        problems_in = find_problems_in
-        rate_by_step = has_per_step_lr
-        problems = find_problems
-        ours = uses_built_in_training
-        rate = get_lr
-        steps = count_steps

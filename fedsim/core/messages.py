@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -157,12 +157,6 @@ class Task:
         if self.buffered is None:
             return self.clients
         return np.union1d(self.clients, [job.client for job in self.buffered.early_jobs]).astype(np.int64)
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        struck: tuple[Failure, ...] = crashed
-        everyone: Ids | None = all_clients
-        remember: bool = store_updates
-        order: ClientInstructions = instructions
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
 from math import prod
-from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -130,7 +129,3 @@ class Layout:
         """Concatenate named tensors into one new float32 vector (d,)."""
         parts = [np.asarray(tensors[name], dtype=np.float32).reshape(-1) for name in self.names]
         return np.concatenate(parts) if parts else np.zeros(0, np.float32)
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        views = split_into_views
-        total = num_param_and_buffer_elements

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from abc import ABC
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
-from fedsim.compat.abstract import renamed_abstractmethod
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.tagged_unions import OneOf
 
@@ -25,7 +24,7 @@ class Schedule(ABC):
     by: Literal["round", "step"] = "round"
     """Advance the schedule by `round`, or by local `step`. Steps are counted from 1 again in every round."""
 
-    @renamed_abstractmethod
+    @abstractmethod
     def get_lr(self, initial_lr: float, count: int) -> float:
         """Return the scheduled learning rate, given the initial learning rate.
 
@@ -33,9 +32,6 @@ class Schedule(ABC):
         steps are numbered from 1.
         """
         raise NotImplementedError
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        rate = get_lr
 
 
 AnySchedule = Annotated[Schedule, OneOf("kind", create_lazy_catalog("fedsim.optimizers.schedules", "kind"))]

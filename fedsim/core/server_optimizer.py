@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -38,9 +38,6 @@ class ServerStepInfo:
     params: Parameters
     lr: float = 1.0
     layout: Layout | None = None
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        rate: float = lr
 
 
 @dataclass(frozen=True)
@@ -113,9 +110,6 @@ class UpdateTransform(ABC):
         Return the optimizer's next state, and an update for the model or None to leave the model unchanged.
         """
         return state, None
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        rest = apply_without_update
 
 
 ServerOptimizer = Annotated[

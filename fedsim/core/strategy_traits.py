@@ -34,7 +34,6 @@ class StrategyTraits(NamedTuple):
 
     beta: float | str | None = None
     cutoff: int | Absent | None = ABSENT
-    """This may be a subclass's own option. `read_option` returns the value that the built-in code uses."""
     dp_delta: float | None = None
     flower: str | None = None
     init: str | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.data import fetched, images
@@ -31,8 +31,3 @@ def get_catalog() -> dict[str, type[Any]]:
     for package in (fetched, images):
         classes |= discover_config_classes(package.__name__, package.__path__, "dataset")
     return dict(sorted(classes.items()))
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    catalogue = get_catalog
-    __all__ += ["catalogue"]

@@ -385,8 +385,3 @@ BuiltInTopology = (
     | Sampled
 )
 AnyTopology = Annotated[BuiltInTopology, TaggedConfigUnion("kind")]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Edges = EdgeList
-    FreshRegular = TimeVaryingRegular
-    Path_ = PathGraph

@@ -4,8 +4,6 @@ A run emits events. Sinks (the database, the console, experiment trackers) recei
 The package is cheap to import: SQLAlchemy, pandas and rich are loaded by the functions that need them.
 """
 
-from typing import TYPE_CHECKING
-
 from fedsim.metrics.config import MetricsConfig, discover_sink_configs
 from fedsim.metrics.events import (
     Evaluated,
@@ -41,9 +39,3 @@ __all__ = [
     "new_run_id",
     "register",
 ]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    appearing = list_reported_metrics
-    catalogue = discover_sink_configs
-    columns = list_csv_columns
-    __all__ += ["appearing", "catalogue", "columns"]

@@ -138,6 +138,3 @@ class MetricsConfig:
             token = read_access_token(self.token_env)
             opened.append(HttpSink(self.service, run_folder / SERVICE_SPOOL_FILE, token=token))
         return opened
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems

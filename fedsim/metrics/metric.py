@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import lru_cache, partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
@@ -240,11 +240,6 @@ class Metric:
     def is_summable_over_rounds(self) -> bool:
         """Whether it makes sense to sum the metric over rounds. This holds for bytes and for wall-clock times."""
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        whole = is_count
-        words = display_name
-        adds_up = is_summable_over_rounds
 
 
 def define_multi_valued_metric(

@@ -6,7 +6,6 @@ Importing this package does not import torch.
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING
 
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.models.config import Model
@@ -28,8 +27,3 @@ def get_catalog() -> dict[str, type[Model]]:
     'Mlp'
     """
     return discover_config_classes(__name__, __path__, "name")
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    catalogue = get_catalog
-    __all__ += ["catalogue"]

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from abc import ABC
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge
 
-from fedsim.compat.abstract import renamed_abstractmethod
 from fedsim.core import ClientHooks, Layout
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Parameters
@@ -127,7 +126,7 @@ class Model(ABC):
         """The smallest image height and width that a convolutional model accepts."""
         return 1
 
-    @renamed_abstractmethod
+    @abstractmethod
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the PyTorch module, which maps inputs (batch, *input_shape) to outputs (batch, num_outputs).
 
@@ -139,7 +138,7 @@ class Model(ABC):
         """
         raise NotImplementedError
 
-    @renamed_abstractmethod
+    @abstractmethod
     def create_initial_parameters(
         self, layout: Layout, seed: int, *numbers: int, module_values: Parameters | None = None
     ) -> Parameters | None:
@@ -154,18 +153,6 @@ class Model(ABC):
         module_values : the module's own initial parameters as a flat vector, if `uses_module_initialization` is true.
         """
         raise NotImplementedError
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        tokens: ClassVar[bool]
-        start = create_initial_parameters
-        keeps_values = uses_module_initialization
-        smallest_side = min_image_side
-        module = build_module
-        trained_by: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]]
-        brought: ClassVar[bool]
-        with_files = resolve_files
-        convolves: ClassVar[bool]
-        start_file = initial_weights_source
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from dataclasses import fields
 from functools import cache
-from typing import TYPE_CHECKING
 
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.config.catalog import discover_config_classes
@@ -47,9 +46,3 @@ def create_optimizer(work: LocalTrainingConfig) -> Optimizer:
 
 
 __all__ = ["Optimizer", "create_optimizer", "get_catalog", "list_optimizer_options"]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    catalogue = get_catalog
-    chosen = create_optimizer
-    options = list_optimizer_options
-    __all__ += ["catalogue", "chosen", "options"]

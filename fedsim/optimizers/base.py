@@ -56,9 +56,3 @@ class Optimizer(ABC):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for each conflict between the optimizer's options."""
         yield from ()
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems
-        slots = num_state_vectors
-        decoupled: ClassVar[bool]
-        counts: ClassVar[bool]

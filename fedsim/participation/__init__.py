@@ -3,8 +3,6 @@
 Availability depends only on the seed, so it is the same for all strategies of a comparison.
 """
 
-from typing import TYPE_CHECKING
-
 from fedsim.core.draw import Draw
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import get_probability_distributions
@@ -28,9 +26,3 @@ __all__ = [
     "get_probability_distributions",
     "schedule_hash",
 ]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    catalogue = get_catalog
-    hash_so_far = compute_running_hash
-    laws = get_probability_distributions
-    __all__ += ["catalogue", "hash_so_far", "laws"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from fedsim.core import ClientHooks, EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.serialization import ADDED_LATER
@@ -159,17 +158,6 @@ class Participation(ABC):
         problems = [*self.find_problems(), *self.find_problems_in(world)]
         if problems:
             raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in problems))
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        in_turn = has_one_client_per_round
-        check = raise_if_invalid
-        nobody_comes = explain_no_participants
-        modifier_problems_in = validate_modulation_and_sampling
-        problems_in = find_problems_in
-        problems = find_problems
-        bare = build_unmodified_process
-        modified = has_modulation_or_selection
-        misfits = find_client_count_problems
 
 
 @dataclass(frozen=True, kw_only=True)

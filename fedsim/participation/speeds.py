@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
@@ -109,7 +109,3 @@ def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Ve
     if isinstance(speeds, SpeedDistribution):
         return np.asarray(speeds.draw(create_generator(seed, f"devices.{name}"), num_clients), dtype=np.float64)
     return np.broadcast_to(np.asarray(speeds, dtype=np.float64), (num_clients,)).copy()
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    LogNormal = LogNormalSpeeds

@@ -12,7 +12,6 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.compat.patches import is_patched
 from fedsim.core import ClientHooks, ClientSetup, Correction, Rule, ScenarioError, Task
 from fedsim.core.aggregation_requests import BUFFERS, DELTA, ClientBatchVectors, NodeRequest
 from fedsim.core.client_hooks import HOOK_METHODS, Shape
@@ -129,9 +128,7 @@ class HookList:
 
 def list_overridden_methods(cls: type[ClientHooks]) -> frozenset[str]:
     """Return the hook methods that a class defines itself."""
-    return frozenset(
-        name for name in HOOK_METHODS if getattr(cls, name) is not getattr(ClientHooks, name) or is_patched(cls, name)
-    )
+    return frozenset(name for name in HOOK_METHODS if getattr(cls, name) is not getattr(ClientHooks, name))
 
 
 def _declare(hook: ClientHooks, setup: ClientSetup) -> DeclaredHook:

@@ -1,7 +1,5 @@
 """Load and validate scenarios. A scenario is the configuration of an experiment, usually written as a YAML file."""
 
-from typing import TYPE_CHECKING
-
 from fedsim.scenario.checks.warnings import explain_missing_participants, find_warnings
 from fedsim.scenario.hashing import find_parent_container, hash_input_files, replace_paths_with_hashes, scenario_hash
 from fedsim.scenario.loading import apply_quick_overrides, expand_sweep, from_dict, load, override
@@ -61,57 +59,3 @@ __all__ = [
     "slugify",
     "to_mapping",
 ]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Auto = AutoEngine
-    Checkpoint = CheckpointConfig
-    Evaluate = EvaluationConfig
-    Flower = FlowerEngine
-    HostClass = HostGroup
-    OF_A_STUDY = STUDY_SECTIONS
-    Probe = ProbeConfig
-    Processes = MultiprocessEngine
-    Ray = RayEngine
-    Serial = SerialEngine
-    Sourced = ValueWithSource
-    Stop = EarlyStoppingConfig
-    as_plain = convert_to_yaml_value
-    by_content = replace_paths_with_hashes
-    expand = expand_sweep
-    holder = find_parent_container
-    placed = add_source_locations
-    plain_text = parse_yaml_text
-    quick_form = apply_quick_overrides
-    read_inputs = hash_input_files
-    schema_text = dump_json_schema
-    slug = slugify
-    sources = get_value_sources
-    warnings = find_warnings
-    why_nobody = explain_missing_participants
-    __all__ += [
-        "OF_A_STUDY",
-        "Auto",
-        "Checkpoint",
-        "Evaluate",
-        "Flower",
-        "HostClass",
-        "Probe",
-        "Processes",
-        "Ray",
-        "Serial",
-        "Sourced",
-        "Stop",
-        "as_plain",
-        "by_content",
-        "expand",
-        "holder",
-        "placed",
-        "plain_text",
-        "quick_form",
-        "read_inputs",
-        "schema_text",
-        "slug",
-        "sources",
-        "warnings",
-        "why_nobody",
-    ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
 
@@ -80,9 +80,6 @@ class Variant:
     name: str
     overridden_keys: tuple[str, ...]
     scenario: Scenario
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        says: tuple[str, ...] = field(init=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -367,8 +364,3 @@ class Scenario:
         if not isinstance(self.engine, RayEngine | MultiprocessEngine):
             return 1
         return self.engine.hosts or min(DEFAULT_HOSTS, self.count_nodes(num_clients))
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        rescales = rescales_stored_updates
-        nodes_for = count_nodes
-        hosts_for = count_hosts

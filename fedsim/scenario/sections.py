@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, Lt, MinLen
 
@@ -141,9 +141,6 @@ class MultiprocessEngine:
         """Yield nothing, because the options cannot contradict each other."""
         yield from ()
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems
-
 
 RESERVED_RESOURCES_MESSAGE = "is for custom resources only; each host takes one CPU, and gpus_per_host sets its GPUs"
 
@@ -232,10 +229,6 @@ class RayEngine:
                     )
                 group_of_node.setdefault(node, k)
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        placed = requests_hosts_gpus_or_resources
-        problems = find_problems
-
 
 def _is_host_and_port(text: str) -> bool:
     host, _, port = text.rpartition(":")
@@ -292,10 +285,6 @@ class AutoEngine:
         yield from (
             self.equivalent_ray_engine or MultiprocessEngine(nodes=self.nodes, hosts=self.hosts)
         ).find_problems()
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems
-        on_ray = equivalent_ray_engine
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -361,9 +350,6 @@ class CheckpointConfig:
             if kind not in available_protocols():
                 yield "path", f"{kind}:// is not a protocol that fsspec supports"
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems
-
 
 @dataclass(frozen=True, kw_only=True)
 class EarlyStoppingConfig:
@@ -393,9 +379,6 @@ class EarlyStoppingConfig:
             yield "metric", f"also give target or patience, to define when {self.metric} stops the run"
         if self == EarlyStoppingConfig():
             yield "", "has no condition; give `max_virtual_s`, `max_bytes`, or a `metric` with `target` or `patience`"
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems
 
 
 def watches_metric(stop: EarlyStoppingConfig) -> bool:
@@ -447,16 +430,3 @@ class MemoryOptions:
     audit: Count | None = None
     """The number of rounds between checks for accumulated rounding error. A check sums all stored updates again, and
     reports how far the server's running mean has drifted from the result."""
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Auto = AutoEngine
-    Checkpoint = CheckpointConfig
-    Evaluate = EvaluationConfig
-    Flower = FlowerEngine
-    HostClass = HostGroup
-    Probe = ProbeConfig
-    Processes = MultiprocessEngine
-    Ray = RayEngine
-    Serial = SerialEngine
-    Stop = EarlyStoppingConfig

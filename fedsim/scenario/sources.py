@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.scenario.override_merging import REFERENCE_KEY
@@ -38,9 +38,6 @@ class ValueWithSource:
     value: Any
     source: str
     location: SourceLocation | None = None
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        place: SourceLocation | None = location
 
 
 def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:

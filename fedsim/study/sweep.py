@@ -198,12 +198,6 @@ class Sweep:
             averages.append((others, sum(bool(final) for final in finals), means))
         return averages
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        ended = get_trial_status
-        judge: SearchTrialScorer | None = scorer
-        anew = rerun_reasons
-        over_seeds = average_over_seeds
-
 
 def sweep(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,

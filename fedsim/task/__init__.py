@@ -5,15 +5,9 @@ Importing this package does not load PyTorch.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from fedsim.task.config import LearningTask
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
 
 __all__ = ["LearningTask", "Loss", "TaskMetric", "choose_default_loss"]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    usual_loss = choose_default_loss
-    __all__ += ["usual_loss"]

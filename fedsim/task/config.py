@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.config.serialization import ADDED_LATER
@@ -152,11 +152,6 @@ class LearningTask:
             return task
         # The first metric scores the clients.
         return replace(task, metrics=(scored, *(other for other in task.metrics or () if other.name != scored.name)))
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        problems = find_problems
-        names = metric_names
-        filled = fill_defaults
 
 
 def name_score(task: LearningTask | None) -> str | None:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from abc import ABC
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.compat.abstract import renamed_abstractmethod
 from fedsim.core import TargetSpec
 from fedsim.task.token_masking import are_targets_token_sequences, compute_unmasked_token_fraction
 
@@ -55,17 +54,17 @@ class Loss(ABC):
     _reads_masks: ClassVar[bool] = False
     """Whether this loss takes any array of targets for a mask."""
 
-    @renamed_abstractmethod
+    @abstractmethod
     def compute_per_example(self, output: Tensor, y: Tensor) -> Tensor:
         """Return one loss value per example, given the model's outputs and the targets of a batch."""
         raise NotImplementedError
 
-    @renamed_abstractmethod
+    @abstractmethod
     def count_output_units(self, targets: TargetSpec) -> int:
         """Return the number of output units that a model needs to predict these targets with this loss."""
         raise NotImplementedError
 
-    @renamed_abstractmethod
+    @abstractmethod
     def find_target_mismatch(self, targets: TargetSpec) -> str | None:
         """Return an error message if this loss cannot be used with the dataset's targets, and None otherwise."""
         raise NotImplementedError
@@ -145,22 +144,6 @@ class Loss(ABC):
         The losses (clients,) and the gradient (clients, batch, outputs).
         """
         raise NotImplementedError(f"{self.kind} has no hand-written gradient; train it with autograd")
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        outputs = count_output_units
-        stacked: ClassVar[bool]
-        informs = supports_fisher_information
-        answers: ClassVar[OutputKind]
-        read = reshape_for_metrics
-        of = compute_per_example
-        refusal = find_target_mismatch
-        mean = compute_batch_mean
-        weighted = compute_weighted_loss_sum
-        brought: ClassVar[bool]
-        remembered = hash_internal_state
-        scores = compute_fisher_scores
-        errors = compute_loss_and_gradient
-        usual: ClassVar[tuple[str, ...]]
 
 
 class TokenMaskingLoss(Loss):

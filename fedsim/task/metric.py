@@ -85,12 +85,6 @@ class TaskMetric(ABC):
     def value(self, totals: BatchStatistics) -> float:
         """Compute the metric's final value from the statistics, such as sums and counts, of all evaluated batches."""
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        of: ClassVar[tuple[OutputKind, ...]]
-        most: ClassVar[float]
-        told = formatted_description
-        signed: ClassVar[bool]
-
 
 @dataclass(frozen=True, kw_only=True)
 class MeanMetric(TaskMetric):

@@ -59,7 +59,6 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt
 
-from fedsim.compat.name_clashes import read_option, read_preset
 from fedsim.core.client_clustering import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.serialization import ADDED_LATER
@@ -135,7 +134,7 @@ class Clustered(ClusteredStrategy, TracksExplicitKeys):
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        return read_preset(self)
+        return PRESETS.get(self.preset or "", {})
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (option name, error message) for each invalid option of the clustered strategy.
@@ -166,7 +165,7 @@ class Clustered(ClusteredStrategy, TracksExplicitKeys):
         # m does not apply to the common model.
         if self.step_schedule is None or self.after is None or round <= self.after:
             return 1.0
-        if read_option(self, "step_from") == "run":
+        if self.step_from == "run":
             return self.step_schedule.get_lr(1.0, round)
         return self.step_schedule.get_lr(1.0, round - self.after)
 
@@ -183,9 +182,9 @@ class Clustered(ClusteredStrategy, TracksExplicitKeys):
         if cohort.round - 1 != self.after:
             return None
         return ClusteringDataRequest(
-            "states" if read_option(self, "cluster_by") == "state" else "deltas",
-            epochs=read_option(self, "clustering_epochs"),
-            moves_models=read_option(self, "cluster_start") == "members",
+            "states" if self.cluster_by == "state" else "deltas",
+            epochs=self.clustering_epochs,
+            moves_models=self.cluster_start == "members",
         )
 
     def assign_clients(
@@ -222,4 +221,4 @@ class Clustered(ClusteredStrategy, TracksExplicitKeys):
 
 def get_clients_per_cluster(strategy: Strategy) -> int | None:
     """Return how many clients a strategy draws from each cluster, or None if it takes all that are available."""
-    return read_option(strategy, "clients_per_cluster") if isinstance(strategy, Clustered) else None
+    return strategy.clients_per_cluster if isinstance(strategy, Clustered) else None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 from fedsim.strategies.gossip import Gossip
@@ -23,14 +22,14 @@ def mark_trained(has_trained: Mask | None, trained: Ids, round: int, num_clients
 
 def select_counted(rule: Gossip, active: Mask | None, weights: Vector) -> Mask:
     """Return the clients whose models count in the mean model and in the `node_*` metrics."""
-    if active is not None and read_option(rule, "mean_of") == "active" and weights[active].any():
+    if active is not None and rule.mean_of == "active" and weights[active].any():
         return active
     return np.ones(len(weights), bool)
 
 
 def describe_inactive(rule: Gossip, active: Mask | None, weights: Vector) -> str | None:
     """Return a warning with its remedy if too much of the mean model comes from clients that are not active."""
-    if active is None or not active.any() or read_option(rule, "mean_of") == "active":
+    if active is None or not active.any() or rule.mean_of == "active":
         return None
     share = weights[~active].sum() / weights.sum()
     if share <= MAX_INACTIVE_SHARE:

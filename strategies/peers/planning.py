@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.graph import Graph, mark_clients
@@ -63,6 +62,6 @@ def plan_merge(
     if state.ages is not None:
         state = replace(state, ages=state.ages.add_round(plan.pulls, trained, exchange.rows))
     if intervals is not None:
-        intervals = update_interval_estimator(intervals, trained, read_option(rule, "cutoff"))
+        intervals = update_interval_estimator(intervals, trained, rule.cutoff)
         state = replace(state, balance_intervals=intervals)
     return state, exchange.add_pulls(plan.pulls)

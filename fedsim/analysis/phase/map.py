@@ -223,11 +223,6 @@ class PhaseMap:
         notes = tuple(f"The map is unreliable: {doubt}." for doubt in self._doubts)
         return Table(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows), notes)
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        judged = num_averaged_updates_text
-        nearer = predictions_confirmed_by_distance
-        lower = predictions_confirmed_by_loss
-
 
 def _abbreviate_best_strategy_in_cell(cell: PhaseDiagramCell, letters: Mapping[str, str]) -> str:
     if not cell.strategies_by_update_error:

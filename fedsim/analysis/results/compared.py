@@ -446,18 +446,6 @@ class ComparisonStatistics:
         scores = (m.metric for m in self._main_first if m.better_direction and not m.is_mean_over_rounds)
         return next(scores, "") if self.requested_target is None else self.requested_target.metric
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        anew = rerun_reasons
-        lost = runs_missing_from_database
-        averaged = count_evaluations_in_final_mean
-        shown = format_strategy_label
-        reached_p = compute_log_rank_p_value
-        also: tuple[str, ...] = extra_metrics
-        asked: TargetMetricValue | None = requested_target
-        reached = rounds_to_target
-        marks: Mapping[str, str] = difference_notes
-        saved = compute_extra_rounds_to_target
-
 
 def _describe_compared_run(entry: ComparedRun) -> RunRow:
     outcome = entry.outcome

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.division import Division, Pool
@@ -75,7 +74,3 @@ class PooledDataPartition(Partition):
     def required_examples_per_client(self) -> int:
         """The minimum number of examples per client."""
         return 1
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Dealing = PooledDataPartition

@@ -7,7 +7,6 @@ from contextlib import suppress
 
 import numpy as np
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
@@ -98,7 +97,7 @@ def _find_time_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
     }
     for needed, keys in dependents.items():
         for key in keys:
-            is_default = is_same_setting(key, read_option(config, key), getattr(type(config), key))
+            is_default = is_same_setting(key, getattr(config, key), getattr(type(config), key))
             if getattr(config, needed) is None and not is_default:
                 yield key, f"applies only together with `{needed}`; set that, or remove this key"
     if config.window is not None and config.split_by == "random":

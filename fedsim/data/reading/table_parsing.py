@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.data.intended_use import allows_unknown_targets
@@ -125,13 +124,13 @@ def list_labels(config: TableOptions) -> tuple[str, ...]:
 
 def list_excluded(config: TableOptions) -> tuple[str, ...]:
     """Return the names or patterns in `exclude`."""
-    names = read_option(config, "exclude")
+    names = config.exclude
     return (names,) if isinstance(names, str) else tuple(names or ())
 
 
 def has_one_hot_label(config: TableOptions) -> bool:
     """Return whether the label columns stand for the classes of one label."""
-    return bool(read_option(config, "one_hot_label"))
+    return config.one_hot_label
 
 
 def list_named_features(config: TableOptions) -> tuple[str, ...]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
-from typing import TYPE_CHECKING
 
 from fedsim.data.sources.source import Source
 
@@ -28,8 +27,3 @@ def get_catalog() -> dict[str, Source]:
     modules = (import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__))
     sources = (module.SOURCE for module in modules if hasattr(module, "SOURCE"))
     return {source.name: source for source in sorted(sources, key=lambda source: source.name)}
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    catalogue = get_catalog
-    __all__ += ["catalogue"]

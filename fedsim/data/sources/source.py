@@ -11,9 +11,8 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import get_cache_folder as get_cache_folder
@@ -262,15 +261,6 @@ class Source:
             f"{folder} lacks {', '.join(lacking) or f'the files of {self.package_name}'}; --from takes the files as "
             "they were published. For an unpacked copy, set data.path of a dataset that has it, such as cifar10 or idx"
         )
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        missing = describe_missing_download
-        origin: str = field(init=False)
-        about: str = field(init=False)
-        whole = has_valid_checksums
-        is_here = is_downloaded
-        licence: str = field(init=False)
-        get = download_to_cache
 
 
 def _unpack_publisher_files(downloads: Sequence[DatasetFileDownload], files: Sequence[Path], into: Path) -> None:

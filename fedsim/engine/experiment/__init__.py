@@ -1,13 +1,6 @@
 """Build the components of a run (data, model, strategy, evaluation) from its scenario, for any back end."""
 
-from typing import TYPE_CHECKING
-
 from fedsim.engine.experiment.build_from_scenario import build_experiment, compute_objective_weights
 from fedsim.engine.experiment.components import Experiment
 
 __all__ = ["Experiment", "build_experiment", "compute_objective_weights"]
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    build = build_experiment
-    objective_weights = compute_objective_weights
-    __all__ += ["build", "objective_weights"]

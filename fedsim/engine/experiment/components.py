@@ -692,26 +692,3 @@ class Experiment:
             flower_records.read_task_clients(asked) if flower_records.is_training_task(asked) else np.array([node])
         )
         return float(self.trainer.predict_examples_per_client(clients).sum())
-
-    if TYPE_CHECKING:  # Names of release 0.2.
-        recorded: client_side.RecordedScalars | None = recorded_scalars
-        world = environment_info
-        foreign = custom_local_training
-        peer_plan = gossip_settings
-        rescales = rescales_stored_updates
-        remembers = stores_updates
-        uplink = uplink_compression_settings
-        memories = client_stored_vector_names
-        keeps = has_client_state
-        halves = client_hooks
-        told = compute_initial_rule_metrics
-        strategy = create_server_strategy
-        peers = create_gossip_strategy
-        environment = create_participation_simulator
-        judge = client_evaluation
-        prober = create_bias_variance_probe
-        facts = list_used_features_and_metrics
-        separable = can_train_on_any_host
-        cost = estimate_training_task_cost
-        host_plan = build_host_plan
-        node_costs = estimate_node_training_costs

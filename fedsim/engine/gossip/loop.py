@@ -19,7 +19,6 @@ from fedsim.backends.grid import CollectedReplies
 from fedsim.clients.gossip.node import OWN_MODELS
 from fedsim.clients.gossip.state import GossipSettings
 from fedsim.clients.personal.trainer import find_full_model_trainer
-from fedsim.compat.name_clashes import read_option
 from fedsim.core.codec import VALUE_BYTES
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.rng import Mask
@@ -117,7 +116,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         size = account.layout.size
         vectors = 2 if settings.tracks_gradients else 1
         moments = MOMENT_BYTES * len(self._tensors.names) * settings.restores_variance
-        weight = WEIGHT_BYTES if read_option(self.strategy.rule, "balance") == "intervals" else 0
+        weight = WEIGHT_BYTES if self.strategy.rule.balance == "intervals" else 0
         return MessageSizes(
             whole=vectors * VALUE_BYTES * size,
             compressed=vectors * int(account.count_compressed_bytes(np.array([size]))[0]),

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core import Population, Rule
 from fedsim.core.contracts import WEIGHT, Ids
 from fedsim.core.strategy_traits import read_traits
@@ -60,7 +59,7 @@ def _find_dominant_client(rule: Rule | None, outcome: RoundResult, population: P
     top = shares.argmax()
     # Under full participation, the shares sum to 1.
     dominates = shares[top] > max(1.001, shares.sum() - shares[top])
-    if dominates and estimates[top] >= LONG_INTERVAL and read_option(rule, "cutoff") is None:
+    if dominates and estimates[top] >= LONG_INTERVAL and read_traits(rule).cutoff in (None, ABSENT):
         cause = f"client {clients[top]} has the estimated weight 1/p = {estimates[top]:.0f} after a long absence"
         effect = f"its update {verb} as {shares[top]:.3g} full rounds"
         yield "cutoff", f"{cause}, so {effect}; set `cutoff` to bound the weight (FedAU uses 50)"

@@ -322,9 +322,6 @@ class Run:
 
         return render_run_html(self.id, str(self.folder), self.summary)
 
-    if TYPE_CHECKING:  # Names of release 0.2.
-        of = from_session
-
 
 def open_run(folder: str | os.PathLike[str]) -> Run:
     """Return the run in a folder of any release, without training, writing or loading its plugins.

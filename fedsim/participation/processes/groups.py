@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import MinLen
@@ -217,7 +217,3 @@ class Groups(Participation):
             )
             for k, group in enumerate(self.groups)
         ]
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    Group = ClientGroup

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le, Len, MinLen
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, get_cache_folder, resolve_path
@@ -199,7 +198,7 @@ class Trace(Participation):
         )
         warn_about_copies(process)
         if _has_tie(self):
-            return tie_devices(process, world, read_option(self, "tie"), read_option(self, "rare_classes"))
+            return tie_devices(process, world, self.tie, self.rare_classes)
         return process
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -214,7 +213,7 @@ class Trace(Participation):
         if self.assign == "random" and self.client_ids is not None:
             yield "client_ids", "`assign: random` ignores the devices' names; remove one of the two keys"
         for key in _TIE_KEYS:
-            if read_option(self, key) and self.assign != "random":
+            if getattr(self, key) and self.assign != "random":
                 yield key, "chooses which client follows which device, so it needs `assign: random`"
         given = {role: own for role, own in list_given_columns(self.columns or LogColumns()).items() if own}
         are_positions = {isinstance(column, int) for own in given.values() for column in own}
@@ -273,7 +272,7 @@ class Trace(Participation):
 
 def is_paced_by_training(trace: Trace) -> bool:
     """Return whether a trace has the built-in `pace: ready`."""
-    return bool(read_option(trace, "pace") == "ready")
+    return trace.pace == "ready"
 
 
 def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) -> DeviceLog:
@@ -286,7 +285,7 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         raise ScenarioError(f"participation.dataset: {trace.dataset} has not been downloaded; {remedy}")
     if fedscale.is_pickled(path):
         for key in (*_TABLE_KEYS, *_DIALECT_KEYS):
-            if read_option(trace, key):
+            if getattr(trace, key):
                 raise ScenarioError(f"participation.{key}: applies to a table, and not to FedScale's file; remove it")
         return fedscale.read_log(path, world, trace.client_ids)
     format = LogFormat(
@@ -295,15 +294,15 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
         starts_online=trace.initially == "online",
         timeout_s=trace.timeout_s,
         time_unit=trace.time_unit,
-        duration_unit=read_option(trace, "duration_unit"),
+        duration_unit=trace.duration_unit,
         time_format=trace.time_format,
         decimal=trace.decimal,
         delimiter=trace.delimiter,
         encoding=trace.encoding,
         sheet=trace.sheet,
         quoting=trace.quoting,
-        may_be_plain=trace.offset_s != "random" and not any(read_option(trace, key) for key in _LOG_KEYS),
-        align=read_option(trace, "align"),
+        may_be_plain=trace.offset_s != "random" and not any(getattr(trace, key) for key in _LOG_KEYS),
+        align=trace.align,
     )
     from fedsim.participation.traces.log import read_log
 
@@ -312,12 +311,12 @@ def open_log(trace: Trace, folder: str, world: EnvironmentInfo | None = None) ->
 
 def _has_tie(trace: Trace) -> bool:
     # A tie of 0 moves no device, but a misspelled class should end a study before its first setting trains.
-    return any(read_option(trace, key) for key in _TIE_KEYS)
+    return any(getattr(trace, key) for key in _TIE_KEYS)
 
 
 def _remove_tie(trace: Trace) -> Trace:
     """Return the trace for the checks that run before the data are loaded. It has the same devices."""
-    given = {key: getattr(Trace, key) for key in _TIE_KEYS if read_option(trace, key)}
+    given = {key: getattr(Trace, key) for key in _TIE_KEYS if getattr(trace, key)}
     return replace(trace, **given) if given else trace
 
 

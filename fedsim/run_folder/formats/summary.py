@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import SUMMARY_FILE
@@ -141,10 +141,3 @@ def _encode_with_checksum(summary: dict[str, Any]) -> bytes:
 def _build_damaged_file_error(path: str, problem: str) -> ScenarioError:
     advice = "remove it and run `fedsim resume` to continue from the last checkpoint"
     return ScenarioError(" ".join(f"{path}: {problem}; the file is damaged: {advice}".split()))
-
-
-if TYPE_CHECKING:  # Names of release 0.2.
-    REQUIRED = REQUIRED_KEYS
-    SEAL = CHECKSUM_KEY
-    altered = is_summary_modified
-    __all__ += ["REQUIRED", "SEAL", "altered"]

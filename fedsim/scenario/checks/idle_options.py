@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from fedsim.compat.name_clashes import is_used_by_subclass, read_option
+from fedsim.compat.name_clashes import is_used_by_subclass
 from fedsim.compression.none import NoCompression
 from fedsim.core import Strategy
 from fedsim.core.behaviors import Behaviors
@@ -53,7 +53,7 @@ def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]
 
 def _list_idle_rule_options(rule: Strategy) -> Iterator[IdleOption]:
     if is_gossip(rule):
-        if read_option(rule, "balance") == "none":
+        if rule.balance == "none":
             yield "cutoff", ("balance", "preset"), "`balance` is none"
         if rule.correction == "none":
             for name in ("target", "tensors"):

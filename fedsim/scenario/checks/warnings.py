@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from math import prod
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.compression.none import NoCompression
 from fedsim.core import Problem, Strategy
 from fedsim.core.contracts import Ids
@@ -203,7 +202,7 @@ def _find_ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, st
     if not traits.may_divide_by_probabilities and traits.probabilities not in (ABSENT, "known"):
         yield "probabilities", f"has no effect with `normalise: {traits.normalise}`; only inverse_probability uses it"
     is_estimated = traits.may_divide_by_probabilities and traits.may_estimate_probabilities
-    if not is_estimated and read_option(rule, "cutoff") not in (None, getattr(type(rule), "cutoff", None)):
+    if not is_estimated and traits.cutoff not in (ABSENT, None, getattr(type(rule), "cutoff", None)):
         yield "cutoff", "has no effect, because the rule does not divide by estimated probabilities"
     if traits.flower in FLOWER_ADAPTIVE_CLIPPING:
         text = "Flower 1.41's adaptive clipping moves its bound the wrong way: the bound falls when updates are clipped"

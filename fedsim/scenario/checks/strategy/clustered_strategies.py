@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.needs import has_server
@@ -59,7 +58,7 @@ def check_clustering_epochs(
     strategy: Strategy, client: LocalTrainingConfig, model: Model, personal: PersonalMethod | None
 ) -> ProblemIterator:
     """Only fedsim's plain local training can take another number of epochs."""
-    if not isinstance(strategy, Clustered) or read_option(strategy, "clustering_epochs") is None:
+    if not isinstance(strategy, Clustered) or strategy.clustering_epochs is None:
         return
     if not client.uses_built_in_training or personal is not None or model.private_tensor_patterns:
         text = "cannot change the epochs of client.work, client.app or personalization; set it to null"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedsim.compat.name_clashes import read_option
 from fedsim.compat.signatures import find_own_callers, get_function, list_users_members
 from fedsim.compression import Codec
 from fedsim.compression.none import NoCompression
@@ -61,7 +60,7 @@ def find_ineffective_gossip_options(rule: Gossip) -> ProblemIterator:
     from fedsim.graphs.sampled import TopologyAmongPresent
     from fedsim.strategies.gossip import Gossip
 
-    if read_option(rule, "balance") == "none" and read_option(rule, "cutoff") != Gossip.cutoff:
+    if rule.balance == "none" and rule.cutoff != Gossip.cutoff:
         yield ("strategy", "cutoff"), "has no effect without `balance: intervals`"
     remedies = dict(_UNCALLED_METHODS)
     if isinstance(rule.topology, TopologyAmongPresent):

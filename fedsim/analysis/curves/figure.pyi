@@ -1,2 +1,0 @@
-from fedsim.scenario.figure import *
-from fedsim.scenario.figure import Figure as Figure

@@ -1,2 +1,0 @@
-from fedsim.core.schedule import *
-from fedsim.core.schedule import Schedule as Schedule

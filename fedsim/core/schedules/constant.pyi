@@ -1,2 +1,0 @@
-from fedsim.optimizers.schedules.constant import *
-from fedsim.optimizers.schedules.constant import Constant as Constant

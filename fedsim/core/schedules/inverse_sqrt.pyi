@@ -1,2 +1,0 @@
-from fedsim.optimizers.schedules.inverse_sqrt import *
-from fedsim.optimizers.schedules.inverse_sqrt import InverseSqrt as InverseSqrt

@@ -1,2 +1,0 @@
-from fedsim.optimizers.schedules.power import *
-from fedsim.optimizers.schedules.power import Power as Power

@@ -1,2 +1,0 @@
-from fedsim.optimizers.schedules.step import *
-from fedsim.optimizers.schedules.step import Step as Step

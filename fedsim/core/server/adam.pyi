@@ -1,2 +1,0 @@
-from fedsim.optimizers.server.adam import *
-from fedsim.optimizers.server.adam import Adam as Adam

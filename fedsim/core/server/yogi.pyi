@@ -1,2 +1,0 @@
-from fedsim.optimizers.server.yogi import *
-from fedsim.optimizers.server.yogi import Yogi as Yogi

@@ -1,2 +1,0 @@
-from fedsim.core.codec import *
-from fedsim.core.codec import Codec as Codec

@@ -1,2 +1,0 @@
-from fedsim.compression.float16 import *
-from fedsim.compression.float16 import Float16 as Float16

@@ -1,2 +1,0 @@
-from fedsim.compression.log import *
-from fedsim.compression.log import Log as Log

@@ -1,4 +1,0 @@
-from fedsim.compression.none import *
-from fedsim.compression.none import NoCompression
-
-Nothing = NoCompression

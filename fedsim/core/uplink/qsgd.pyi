@@ -1,2 +1,0 @@
-from fedsim.compression.qsgd import *
-from fedsim.compression.qsgd import Qsgd as Qsgd

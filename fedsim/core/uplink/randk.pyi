@@ -1,2 +1,0 @@
-from fedsim.compression.randk import *
-from fedsim.compression.randk import RandK as RandK

@@ -1,2 +1,0 @@
-from fedsim.compression.sign import *
-from fedsim.compression.sign import Sign as Sign

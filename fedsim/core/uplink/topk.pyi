@@ -1,2 +1,0 @@
-from fedsim.compression.topk import *
-from fedsim.compression.topk import TopK as TopK

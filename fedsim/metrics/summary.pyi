@@ -1,1 +1,0 @@
-from fedsim.run_folder.formats.summary import *

@@ -1,4 +1,0 @@
-from fedsim.models.initialization import *
-from fedsim.models.initialization import WeightsFile
-
-Weights = WeightsFile
