@@ -31,12 +31,14 @@ from fedsim.core.run_files import (
     BRANCH_FILE,
     CLIENT_VALUES,
     EVENT_LOG,
+    INPUTS_FOLDER,
     METADATA_FILE,
     ROUNDS_FILE,
     SCALARS,
     SCENARIO_FILE,
 )
 from fedsim.run_folder.formats.event_log import locate_file
+from fedsim.run_folder.formats.versions import FORMAT_LINE
 from fedsim.scenario import dump, find_parent_container, load
 from fedsim.scenario.passwords import find_addresses_in_files
 from fedsim.scenario.serialization import hide_scenario_passwords
@@ -50,7 +52,6 @@ from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 ARCHIVE_FILE = "run.zip"
 INPUT_INDEX_FILE = "inputs.json"
-INPUTS_FOLDER = "inputs"
 OPTIONAL_FILES = (SCALARS, CLIENT_VALUES, EVENT_LOG, BRANCH_FILE)
 RUN_FILES = (SCENARIO_FILE, METADATA_FILE, ROUNDS_FILE, *OPTIONAL_FILES)
 
@@ -136,7 +137,7 @@ def restore_run_files(run: RemoteCheckpointFolder, files: dict[str, bytes], fold
         if overrides:
             with loading_saved_scenario():
                 scenario = load(folder / SCENARIO_FILE, overrides)
-            atomic_write(folder / SCENARIO_FILE, dump(hide_scenario_passwords(scenario)).encode())
+            atomic_write(folder / SCENARIO_FILE, (FORMAT_LINE + dump(hide_scenario_passwords(scenario))).encode())
     except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.
         shutil.rmtree(folder, ignore_errors=True)
         raise

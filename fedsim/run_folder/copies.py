@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Unpack
 
 from fedsim.core.addresses import hide_address_password
+from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import (
     BACKUP_FOLDER,
     CHECKPOINT_FOLDER,
@@ -24,8 +25,10 @@ from fedsim.core.run_files import (
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
+from fedsim.run_folder.formats.versions import FORMAT_LINE, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import forget_addresses, locate_passwords
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata, keep_passwords
+from fedsim.run_folder.migrations.steps import read_stored_run
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.scenario import Scenario, dump, to_mapping
 from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
@@ -83,9 +86,11 @@ def copy_finished_run(original: Path, folder: Path, run: str, scenario: Scenario
     with create_folder_atomically(folder) as copy:
         shutil.copytree(original, copy, dirs_exist_ok=True)
         lines = (copy / SCENARIO_FILE).read_text("utf-8").splitlines(keepends=True)
-        header = "".join(line for line in lines if line.startswith("#"))
-        (copy / SCENARIO_FILE).write_text(header + dump(scenario), "utf-8")
-        replace_id(copy / METADATA_FILE, summary["run"], **_describe_home(folder, run), scenario=to_mapping(scenario))
+        header = "".join(line for line in lines if line.startswith("#") and not line.startswith(f"# {KEY}:"))
+        (copy / SCENARIO_FILE).write_text(header + FORMAT_LINE + dump(scenario), "utf-8")
+        record = read_stored_run(copy).record | _describe_home(folder, run)
+        record |= {KEY: RUN_FORMAT.version, "scenario": to_mapping(scenario)}
+        atomic_write(copy / METADATA_FILE, json.dumps(record, indent=1).encode())
         for manifest in copy.glob(f"{CHECKPOINT_FOLDER}/*/{MANIFEST_FILE}"):
             replace_id(manifest, summary["run"], run=run)
         summary |= {"run": run, "name": scenario.name, "folder": home, "copied_from": str(original), "store": store}

@@ -8,13 +8,13 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
-from functools import partial
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.addresses import find_in_environment, hide_address_password, remember_password, restore_password
-from fedsim.core.behaviors import KERNELS_OF_0_3, RELEASES, Behaviors
+from fedsim.core.behaviors import KERNELS_OF_0_3, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY
@@ -26,6 +26,8 @@ from fedsim.core.run_files import (
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
+from fedsim.run_folder.migrations.steps import DAMAGE, migrate_scenario, read_stored_run
+from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
 from fedsim.scenario.passwords import (
@@ -42,7 +44,7 @@ log = logging.getLogger("fedsim")
 
 KERNEL_RULES = 2
 """Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
-METADATA_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
+METADATA_ERRORS = DAMAGE
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
 
@@ -155,7 +157,7 @@ class RunMetadata:
     Attributes
     ----------
     run : the id of the run.
-    scenario : the scenario with which the run began, as a mapping.
+    stored : what the migrations need.
     inputs, scenario_hash : the input files and the scenario's hash. None if release 0.1 wrote the file.
     first_format : the version of the run folder's file format when the run began. Resuming does not change it.
     folder : where the run folder was when the file was written, if that is known.
@@ -168,7 +170,7 @@ class RunMetadata:
     """
 
     run: str
-    scenario: Mapping[str, Any]
+    stored: StoredRun = field(repr=False)
     inputs: tuple[HashedInputFile, ...] | None
     scenario_hash: str | None
     first_format: int = RUN_FORMAT.version
@@ -189,19 +191,18 @@ class RunMetadata:
         NewerFormatError : a newer fedsim wrote the file.
         OSError, ValueError and others : the file is missing or damaged. Catch the tuple `METADATA_ERRORS` for all.
         """
-        metadata = RUN_FORMAT.upgrade(json.loads((folder / METADATA_FILE).read_text(encoding="utf-8")), folder)
+        stored = read_stored_run(folder)
+        metadata = stored.record
         inputs = metadata.get("inputs")
         frozen = metadata.get("frozen_weights")
         if not isinstance(metadata["scenario"], dict) or not isinstance(metadata["scenario"]["folder"], str):
             raise TypeError(f"`scenario` in {METADATA_FILE} must be a mapping with a `folder`")
         if not isinstance(metadata["scenario"]["memory"], dict):
             raise TypeError(f"`scenario.memory` in {METADATA_FILE} must be a mapping")
-        if int(metadata["first_format"]) not in RELEASES:
-            raise ValueError(f"`first_format` in {METADATA_FILE} is unknown")
-        run_folder = metadata.get("folder") or (metadata.get("began") or [None])[-1]
+        run_folder = metadata.get("folder")
         return cls(
             str(metadata["run"]),
-            map_addresses(metadata["scenario"], partial(restore_password, reads_environment=False)),
+            stored,
             None if inputs is None else tuple(_parse_input_file_entry(record) for record in inputs),
             metadata.get("scenario_hash"),
             int(metadata["first_format"]),
@@ -211,8 +212,21 @@ class RunMetadata:
             int(metadata.get("kernel_rules", 1)),
             metadata.get("native_library"),
             metadata.get("scenario_file"),
-            int(metadata.get("results_version", 0)),
+            int(metadata["results_version"]),
         )
+
+    @cached_property
+    def scenario(self) -> Mapping[str, Any]:
+        """The scenario with which the run began, in today's format. Migrating it may read the run's input files."""
+        record = self.stored.record
+        migrated = migrate_scenario(record["scenario"], record[KEY], self.stored)
+        scenario: dict[str, Any] = map_addresses(migrated, partial(restore_password, reads_environment=False))
+        return scenario
+
+    @property
+    def began_in_earlier_release(self) -> bool:
+        """Whether an earlier release began the run, or the run from which it branched."""
+        return self.first_format < RUN_FORMAT.version
 
     def find_passwords(self, folder: Path) -> None:
         """Let this process know the run's passwords: those that were kept for it, and those of its scenario file."""

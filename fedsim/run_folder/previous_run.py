@@ -27,9 +27,10 @@ from fedsim.run_folder.metadata import (
     FrozenWeightsHash,
     RunMetadata,
 )
+from fedsim.run_folder.migrations.stored_run import guess_moved_scenario_folders
 from fedsim.run_folder.reader import read_settings
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
-from fedsim.scenario.hashing import NOT_HASHED, list_current_and_legacy_hashes
+from fedsim.scenario.hashing import NOT_HASHED, scenario_hash
 from fedsim.scenario.passwords import list_masked_addresses, list_missing_plugin_addresses, remember_passwords
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.scenario.serialization import map_addresses
@@ -139,14 +140,15 @@ def read_previous_run(folder: Path) -> PreviousRun:
         if moved is None:
             _check_input_files_unchanged(folder, metadata)
             raise
-        now, inputs, metadata = moved
-    metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
-    now = metadata.apply_old_fedsim_version_defaults(now)
-    try:
+        now, inputs = moved
+        scenario_folder = now.folder
+    else:
         scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
+    metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
+    try:
+        settings = {**metadata.update_input_paths(now, inputs), "folder": scenario_folder}
         with loading_saved_scenario(first_format=metadata.first_format):
-            before = from_dict(metadata.update_input_paths(now, inputs), folder=scenario_folder)
-        before = metadata.apply_old_fedsim_version_defaults(before)
+            before = from_dict(settings, folder=scenario_folder)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
     lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
@@ -155,13 +157,12 @@ def read_previous_run(folder: Path) -> PreviousRun:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
         text = "only more rounds may be added to a run; undo the change, and use `fedsim branch` or `fedsim run`"
         raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
-    current, *earlier = list_current_and_legacy_hashes(now, inputs)
-    # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
-    stored = metadata.scenario_hash or earlier[-1]
     # A plugin's address is hashed with its password, which may be missing, or may have been renewed.
     hashed = {key: value for key, value in to_mapping(now).items() if key not in NOT_HASHED}
-    if list_masked_addresses(map_addresses(hashed, hide_address_password)):
-        current = stored
+    has_password = bool(list_masked_addresses(map_addresses(hashed, hide_address_password)))
+    # The checkpoints have the hash with which the run began, which the keys that a migration wrote would change.
+    keeps_hash = metadata.began_in_earlier_release or has_password
+    hash = (metadata.scenario_hash if keeps_hash else None) or scenario_hash(now, inputs)
     # The database has its own message, once it is known that PGPASSWORD does not help.
     for address in {*list_masked_addresses(now)} - {now.metrics.store}:
         remedy = "if it is needed, put the whole address into the scenario's file or into any environment variable"
@@ -169,7 +170,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     return PreviousRun(
         metadata.run,
         replace(now, client=replace(now.client, rules=metadata.rules)),
-        stored if stored in earlier else current,
+        hash,
         before.rounds,
         inputs,
         unhashed_inputs=tuple(map(str, inputs)) if metadata.inputs is None else (),
@@ -189,10 +190,8 @@ def _load_scenario_and_hash_inputs(
         return scenario, hash_input_files(scenario, metadata.inputs or ())
 
 
-def _load_moved_run(
-    folder: Path, metadata: RunMetadata
-) -> tuple[Scenario, tuple[HashedInputFile, ...], RunMetadata] | None:
-    """Load a run whose folder was moved together with its input files, and update the files' paths in its metadata."""
+def _load_moved_run(folder: Path, metadata: RunMetadata) -> tuple[Scenario, tuple[HashedInputFile, ...]] | None:
+    """Load a run whose folder was moved together with its input files."""
     before = Path(metadata.scenario["folder"])
     for candidate in guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
         overrides: list[tuple[str, Any]] = [("folder", str(candidate))]
@@ -203,23 +202,8 @@ def _load_moved_run(
                     moved_path = os.path.normpath(candidate / os.path.relpath(section[name], before))
                     overrides += [(".".join(key), moved_path)] if os.path.exists(moved_path.partition(":")[0]) else []
         with suppress(ScenarioError):
-            scenario, inputs = _load_scenario_and_hash_inputs(folder / SCENARIO_FILE, metadata, overrides)
-            return scenario, inputs, replace(metadata, scenario={**metadata.scenario, "folder": scenario.folder})
+            return _load_scenario_and_hash_inputs(folder / SCENARIO_FILE, metadata, overrides)
     return None
-
-
-def guess_moved_scenario_folders(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
-    """Yield likely new locations of the folder with a run's scenario file and data, after the run folder was moved.
-
-    The guesses assume that both folders were moved together.
-    """
-    if run_before is not None:
-        yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))
-        return
-    # Release 0.1 did not record where the run folder was. Try each ending of the old path below each parent folder.
-    for parent in run_now.parents:
-        endings = (parent.joinpath(*before.parts[start:]) for start in range(1, len(before.parts) + 1))
-        yield from filter(Path.is_dir, endings)
 
 
 def reject_changed_overrides_on_resume(folder: Path, scenario: Scenario, overrides: Overrides) -> None:

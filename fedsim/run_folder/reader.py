@@ -133,7 +133,7 @@ def read_settings(folder: Path) -> dict[str, Any]:
     """Return a run's scenario as a mapping, or {}, without loading its plugins. May raise NewerFormatError."""
     metadata = read_json(folder / METADATA_FILE)
     if isinstance(version := metadata.get("format"), int) and version > 0:
-        metadata = RUN_FORMAT.upgrade(metadata, folder)
+        RUN_FORMAT.check_version(version, folder)
     scenario = (metadata or read_json(folder / DEPLOYMENT_FILE)).get("scenario")
     return scenario if isinstance(scenario, dict) else {}
 

@@ -45,6 +45,7 @@ from fedsim.scenario.yaml_tree import (
     find_yaml_node_at_path,
     is_unparsable_yaml_value,
     parse_reference,
+    update_yaml_node,
     yaml_node_to_python_value,
 )
 
@@ -114,7 +115,11 @@ class FileMerger:
         self.report.problems += parsed.problems
         self.complete &= parsed.complete
         root = parsed.root
-        if root is not None and _is_stored(name):
+        if isinstance(root, MappingNode) and not parsed.problems and _is_in_run_folder(name):
+            from fedsim.run_folder.migrations.steps import migrate_scenario_file
+
+            root = update_yaml_node(root, migrate_scenario_file(yaml_node_to_python_value(root), Path(folder)))
+        if root is not None and (is_loading_saved_scenario() or _is_in_run_folder(name)):
             root = mark_verbatim(root)
         if isinstance(root, MappingNode):
             listed = root.entries["extends"].node if "extends" in root.entries else ListNode((), root.location)
@@ -150,10 +155,9 @@ class FileMerger:
         self.complete = False
 
 
-def _is_stored(file: str) -> bool:
-    """Return whether a scenario is the one that a run saved in its folder."""
+def _is_in_run_folder(file: str) -> bool:
     folder, name = os.path.split(file)
-    return is_loading_saved_scenario() or (name == SCENARIO_FILE and os.path.exists(Path(folder, METADATA_FILE)))
+    return name == SCENARIO_FILE and os.path.exists(Path(folder, METADATA_FILE))
 
 
 def read_yaml_file(file: str, source: SourceKind) -> document.ParsedYamlDocument:

@@ -298,6 +298,19 @@ def python_value_to_yaml_node(value: Any, location: SourceLocation) -> Node:
     return ScalarNode(value, location)
 
 
+def update_yaml_node(node: Node, value: Any) -> Node:
+    """Return the tree of `value`, in which the keys that `node` has keep their locations."""
+    if not isinstance(node, MappingNode) or not isinstance(value, Mapping):
+        is_same = repr(yaml_node_to_python_value(node)) == repr(value)
+        return node if is_same else python_value_to_yaml_node(value, node.location)
+    added = MappingEntry(node.location, ScalarNode(None, node.location))
+    entries = {}
+    for name, inner in value.items():
+        entry = node.entries.get(name, added)
+        entries[name] = MappingEntry(entry.key_location, update_yaml_node(entry.node, inner))
+    return MappingNode(entries, node.location)
+
+
 def _to_builtin_types_recursively(value: Any) -> Any:
     """Convert NumPy values, paths and enums to built-in types, including those inside lists and mappings."""
     value = to_builtin_types(value)

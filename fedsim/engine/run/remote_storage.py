@@ -8,9 +8,9 @@ from pathlib import Path
 
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
+from fedsim.core.run_files import INPUTS_FOLDER
 from fedsim.engine.checkpoint.storage import list_checkpoints
 from fedsim.run_folder.archive import (
-    INPUTS_FOLDER,
     read_newest_run_archive,
     restore_run_files,
 )

@@ -19,6 +19,7 @@ from fedsim.participation.traces.nesting import compute_time_online
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.formats.population import write_population
 from fedsim.run_folder.formats.rounds import read_cells
+from fedsim.run_folder.formats.versions import FORMAT_LINE
 from fedsim.scenario import Scenario, explain_missing_participants
 from fedsim.scenario.error_messages import escape_control_characters
 from fedsim.system.versions import read_package_versions
@@ -40,7 +41,7 @@ def format_scenario_header(experiment: Experiment, hash: str) -> str:
         f"# input {escape_control_characters(str(input_file))}: sha256 {input_file.sha256}"
         for input_file in experiment.inputs
     ]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines) + "\n" + FORMAT_LINE
 
 
 def build_run_started_event(

@@ -1,0 +1,18 @@
+"""Which release wrote which format of the run folder."""
+
+RELEASES = {
+    1: "0.2",
+    2: "0.3",
+    3: "0.4",
+    4: "0.5",
+    5: "0.6",
+    6: "0.7",
+    7: "0.8",
+    8: "0.9",
+    9: "0.10",
+    10: "0.11",
+    11: "0.12",
+    12: "0.13",
+}
+"""The last release that wrote each format. A run's recorded version is no guide: 0.3 says 0.2.0."""
+FORMATS = {release: number for number, release in RELEASES.items()}

@@ -1,0 +1,83 @@
+"""The table of steps, and the functions that apply them.
+
+The steps under a number turn that format into the next. Each changes its first argument in place.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import ScenarioError
+from fedsim.core.file_formats import KEY
+from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
+from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.run_folder.migrations import records, stored_updates
+from fedsim.run_folder.migrations.releases import RELEASES
+from fedsim.run_folder.migrations.stored_run import StoredRun
+
+RECORD_STEPS: dict[int, list[Callable[[dict[str, Any], Path], None]]] = {
+    1: [records.add_identity],
+    11: [records.add_results_version],
+}
+"""For .run.json without its scenario. Listing a study takes these steps, so they read no input file."""
+
+SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
+    1: [
+        stored_updates.keep_unscaled_updates,
+    ],
+    11: [],
+}
+"""For the scenario, which a folder holds twice: in .run.json and in scenario.yaml."""
+
+DAMAGE = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+"""What reading a missing or damaged file raises."""
+_FORMAT_LINE = re.compile(rf"\A(?:#.*\n)*?# {KEY}: (\d+)\n")
+
+
+def read_stored_run(folder: Path) -> StoredRun:
+    """Read .run.json and migrate all but its scenario, whose format stays under the key `format`.
+
+    Raises
+    ------
+    NewerFormatError : a newer fedsim wrote the file.
+    OSError, ValueError and the rest of `DAMAGE` : the file is missing or damaged.
+    """
+    record = json.loads((folder / METADATA_FILE).read_text(encoding="utf-8"))
+    for number in range(RUN_FORMAT.check_version(record.setdefault(KEY, 1), folder), RUN_FORMAT.version):
+        for step in RECORD_STEPS.get(number, ()):
+            step(record, folder)
+    if record["first_format"] not in RELEASES:
+        raise ValueError(f"`first_format` in {METADATA_FILE} is unknown")
+    return StoredRun(folder, record)
+
+
+def migrate_scenario(scenario: Mapping[str, Any], version: int, stored: StoredRun) -> dict[str, Any]:
+    """Return a scenario of format `version` in today's format. Raise ScenarioError if a step fails."""
+    migrated = deepcopy(dict(scenario))
+    for number in range(version, RUN_FORMAT.version):
+        for step in SCENARIO_STEPS.get(number, ()):
+            try:
+                step(migrated, stored)
+            except DAMAGE as error:
+                raise ScenarioError(
+                    f"{stored.folder}: its scenario of release {RELEASES[version]} cannot be migrated "
+                    f"({type(error).__name__}: {error}); undo any edit of {SCENARIO_FILE} or {METADATA_FILE}"
+                ) from error
+    return migrated
+
+
+def migrate_scenario_file(scenario: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Migrate the content of a folder's scenario.yaml. Beside a damaged .run.json, it is an ordinary scenario file."""
+    try:
+        stored = read_stored_run(folder)
+        # The file has its own number, because a resume may be killed after writing it and before writing .run.json.
+        line = _FORMAT_LINE.match((folder / SCENARIO_FILE).read_text("utf-8"))
+        version = RUN_FORMAT.check_version(int(line[1]) if line else stored.record[KEY], folder)
+    except DAMAGE:
+        return scenario
+    return migrate_scenario(scenario, version, stored)
