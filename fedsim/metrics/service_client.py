@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
 from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.passwords import hide_address_password
+
+if TYPE_CHECKING:
+    from urllib3 import BaseHTTPResponse, HTTPConnectionPool
 
 TOKEN_ENV = "FEDSIM_TOKEN"
 EVENTS_ROUTE = "/api/events"
 RECEIPT_HEADER = "fedsim-receipt"
 """The number of batches that the service has stored of a run. If it falls, the database was restored."""
 COMMAND_TIMEOUT_S = 60.0
-NETWORK_ERRORS = (OSError, UnicodeError, http.client.HTTPException)
+NETWORK_ERRORS = (OSError, UnicodeError)
 
 
 class HttpStatusError(Exception):
@@ -38,9 +41,9 @@ class ServiceClient:
         self.token = token
         self.receipt: str | None = None
         """The `RECEIPT_HEADER` of the latest answer."""
-        self._parts = parse_service_url(url, option)
+        self._prefix = parse_service_url(url, option).path.rstrip("/")
         self._timeout_s = timeout_s
-        self._connection: http.client.HTTPConnection | None = None
+        self._connection: HTTPConnectionPool | None = None
 
     @classmethod
     def from_environment(cls, url: str, option: str) -> ServiceClient:
@@ -82,12 +85,10 @@ class ServiceClient:
             yield page
             first = page["next"]
 
-    def can_export(self) -> bool:
-        """Return whether the service says what it holds, which that of release 0.7 and earlier does not."""
-        page = {}
-        with ignoring_not_found():
-            page = self.get("/api/export", limit=0)
-        return "runs" in page
+    def check_service(self) -> None:
+        """Raise ScenarioError if another kind of server answers."""
+        if "runs" not in self.get("/api/export", limit=0):
+            raise ScenarioError(f"{self.url}: this server is not `fedsim serve`; check the address")
 
     @contextmanager
     def explaining_errors(self) -> Iterator[None]:
@@ -96,7 +97,7 @@ class ServiceClient:
             yield
         except HttpStatusError as error:
             text = str(error)
-            if error.status == http.client.UNAUTHORIZED:
+            if error.status == HTTPStatus.UNAUTHORIZED:
                 text = f"the service {'rejects the' if self.token else 'needs a'} token; set a valid one in {TOKEN_ENV}"
             elif error.status < 400 or error.status in (404, 405, 501):
                 text += "; give the address of fedsim's dashboard, with its scheme, port and path"
@@ -112,41 +113,43 @@ class ServiceClient:
         headers = {"content-type": "application/json", "user-agent": "fedsim", **extra}
         if self.token is not None:
             headers["authorization"] = f"Bearer {self.token}"
-        # The service closes idle connections. Every request can be repeated safely.
-        if self.is_connected:
-            with suppress(http.client.HTTPException, ConnectionError, ssl.SSLEOFError):
-                return self._exchange(method, route, body, headers)
-        return self._exchange(method, route, body, headers)
-
-    def _exchange(self, method: str, route: str, body: bytes | None, headers: Mapping[str, str]) -> dict[str, Any]:
-        try:
-            self._connection = self._connection or _create_connection(self._parts, self._timeout_s)
-            self._connection.request(method, self._parts.path.rstrip("/") + route, body, headers)
-            response = self._connection.getresponse()
-            text = response.read()
-        except BaseException:
-            self.close()
-            raise
-        self.receipt = response.getheader(RECEIPT_HEADER)
+        response = self._send(method, self._prefix + route, body, headers)
+        self.receipt = response.headers.get(RECEIPT_HEADER)
         content = None
         with suppress(ValueError):
-            content = json.loads(text)
-        if location := response.getheader("location"):
+            content = json.loads(response.data)
+        if location := response.headers.get("location"):
             raise HttpStatusError(response.status, f"a redirect to {location}")
         if not isinstance(content, dict):
             raise HttpStatusError(response.status, f"{response.reason}, which does not come from fedsim")
-        if response.status != http.client.OK:
+        if response.status != HTTPStatus.OK:
             raise HttpStatusError(response.status, str(content.get("detail", response.reason))[:2_000])
         return content
+
+    def _send(self, method: str, path: str, body: bytes | None, headers: Mapping[str, str]) -> BaseHTTPResponse:
+        import urllib3
+
+        was_connected = self.is_connected
+        try:
+            self._connection = self._connection or urllib3.connection_from_url(self.url, timeout=self._timeout_s)
+            return self._connection.urlopen(method, path, body, headers, retries=False, redirect=False)
+        except urllib3.exceptions.HTTPError as error:
+            self.close()
+            # The service may close an idle connection just as it is used. urllib3's retries would also repeat a
+            # request that timed out, and so delay a checkpoint.
+            if was_connected and not isinstance(error, urllib3.exceptions.TimeoutError):
+                return self._send(method, path, body, headers)
+            cause = error.__context__
+            raise cause if isinstance(cause, OSError) else ConnectionError(error) from None
 
 
 @contextmanager
 def ignoring_not_found() -> Iterator[None]:
-    """Ignore the status 404, which an older service gives for a newer route."""
+    """Ignore the status 404, which the service gives for a run that it lacks, or a table that it may not write."""
     try:
         yield
     except HttpStatusError as error:
-        if error.status != http.client.NOT_FOUND:
+        if error.status != HTTPStatus.NOT_FOUND:
             raise
 
 
@@ -165,10 +168,3 @@ def parse_service_url(url: str, option: str = "metrics.service") -> SplitResult:
     if not is_valid or parts.username or parts.query or parts.fragment or not url.isprintable() or " " in url:
         raise ScenarioError(f"{option}: {hide_address_password(url)!r} is not a valid address; use http://HOST:PORT")
     return parts
-
-
-def _create_connection(parts: SplitResult, timeout_s: float) -> http.client.HTTPConnection:
-    host = str(parts.hostname)
-    if parts.scheme == "https":
-        return http.client.HTTPSConnection(host, parts.port, timeout=timeout_s, context=ssl.create_default_context())
-    return http.client.HTTPConnection(host, parts.port, timeout=timeout_s)

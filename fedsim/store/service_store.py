@@ -9,7 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from fedsim.core.errors import ScenarioError
 from fedsim.metrics.event_json import event_from_dict
 from fedsim.metrics.service_client import ServiceClient
 from fedsim.run_folder.discovery import EMPTY_PLAN, get_tuned_folder
@@ -61,10 +60,7 @@ class ServiceStore(Store):
             return sum(int(self._service.post(route, runs=part, **fields)["changed"]) for part in parts)
 
     def _copy_list(self) -> None:
-        if not self._service.can_export():
-            if self._service.get("/healthz").get("status") != "ok":
-                raise ScenarioError(f"{self}: this server is not `fedsim serve`; check the address")
-            raise ScenarioError(f"{self}: a service of fedsim 0.7 or earlier cannot be read; upgrade it")
+        self._service.check_service()
         after = ""
         while (page := self._service.get("/api/export", after=after))["runs"]:
             self._copy_page(page["runs"], page["plans"])

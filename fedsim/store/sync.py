@@ -175,7 +175,7 @@ def announce_trial(service: ServiceClient, folder: str) -> None:
 
 
 def send_plan(service: ServiceClient, plan: Plan) -> None:
-    """Send a plan, unless the service has it or is too old for it. All runs of a study offer the same one."""
+    """Send a plan, unless the service has it or may not store it. All runs of a study offer the same one."""
     with ignoring_not_found():
         try:
             stored = service.post("/api/plans", folder=plan.folder).get("hash")

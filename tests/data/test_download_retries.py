@@ -36,7 +36,7 @@ class Publisher(BaseHTTPRequestHandler):
 @pytest.fixture
 def server(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "*")
-    monkeypatch.setattr(downloads, "RETRY_DELAYS_S", (0, 0, 0))
+    monkeypatch.setattr(downloads, "RETRY_BACKOFF_S", 0)
     with ThreadingHTTPServer(("127.0.0.1", 0), Publisher) as running:
         running.script, running.starts, running.has_ranges = [], [], True
         checksum = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
@@ -59,7 +59,7 @@ def test_a_server_without_ranges_starts_again(server):
     assert server.fetch() == CONTENT
 
 
-@pytest.mark.parametrize(("status", "attempts"), [(503, 3), (404, 1)])
+@pytest.mark.parametrize(("status", "attempts"), [(503, 4), (404, 1)])
 def test_the_next_command_continues_a_failed_download(server, status, attempts):
     server.script = [(200, PART)] + [(status, 0)] * attempts
     with pytest.raises(ScenarioError, match=str(status)):

@@ -73,11 +73,9 @@ def sync(
 
 def _check_service(client: ServiceClient) -> None:
     with client.explaining_errors():
-        if "recorded" not in client.post_events([]):
-            raise ScenarioError(f"{client.url}: this server is not `fedsim serve`; check the address")
-        if not client.can_export():
-            effect = "so all rounds are sent, and no tags or labels; upgrade it"
-            typer.echo(f"{client.url}: the service is of fedsim 0.7 or earlier, {effect}", err=True)
+        client.check_service()
+        # A token that may only read fails here.
+        client.post_events([])
 
 
 def _is_deleted(reader: RunFolderReader, folder: str) -> bool:

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import gzip
 import shutil
-import socket
-import ssl
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -16,8 +13,8 @@ from fedsim.core import ScenarioError
 from fedsim.data.sources.archives import compute_checksum, extract_files
 
 _TIMEOUT_S = 30
-RETRY_DELAYS_S = (0.5, 2.0, 8.0)
-"""The pauses before each further attempt at a download that makes no progress."""
+RETRY_BACKOFF_S = 2.0
+"""A request is repeated at once, and then after two and four times this pause."""
 
 
 @dataclass(frozen=True)
@@ -85,7 +82,7 @@ class DatasetFileDownload:
     def _download_and_verify(self, url: str, partial: Path) -> None:
         # What an earlier command or another mirror left may be damaged, so a continued download gets a second chance.
         for _ in range(2 if partial.exists() else 1):
-            _download_with_retries(url, partial)
+            _download(url, partial)
             if self.has_valid_checksum(partial):
                 return
             partial.unlink()
@@ -103,69 +100,60 @@ class DatasetFileDownload:
             shutil.copyfileobj(stream, out)
 
 
-def _download_with_retries(url: str, partial: Path) -> None:
-    """Complete the file `partial`. Give up after several attempts in a row that brought no further bytes."""
-    failures = 0
-    furthest = _get_size(partial)
+def _download(url: str, partial: Path) -> None:
+    """Complete the file `partial`. Continue after a dropped connection, as long as that brings further bytes."""
+    import requests
+
     while True:
+        before = _get_size(partial)
         try:
             return _download_rest(url, partial)
-        except OSError as error:
-            if _get_size(partial) > furthest:
-                failures = 0
-                furthest = _get_size(partial)
-            if failures == len(RETRY_DELAYS_S) or not _may_pass(error, has_started=furthest > 0):
+        except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
+            if _get_size(partial) <= before:
                 raise
-            time.sleep(RETRY_DELAYS_S[failures])
-            failures += 1
 
 
 def _download_rest(url: str, partial: Path) -> None:
     import requests
     from tqdm import tqdm
+    from urllib3 import Retry
 
     have = _get_size(partial)
     # A range counts the bytes of the encoded content, so the server must not compress it.
     headers = {"Accept-Encoding": "identity"} | ({"Range": f"bytes={have}-"} if have else {})
-    with requests.get(url, headers=headers, stream=True, timeout=_TIMEOUT_S) as response:
-        if have and response.status_code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
-            return
-        response.raise_for_status()
-        if response.status_code != HTTPStatus.PARTIAL_CONTENT:
-            have = 0
-        length = response.headers.get("Content-Length", "")
-        total = have + int(length) if length.isdecimal() else None
-        progress = tqdm(total=total, initial=have, ncols=79, unit="B", unit_scale=True)
-        with progress, open(partial, "ab" if have else "wb") as out:
-            for chunk in response.iter_content(1 << 16):
-                progress.update(out.write(chunk))
-    if total is not None and _get_size(partial) < total:  # urllib3 checks this only since version 2.
-        raise requests.ConnectionError("the connection closed early")
-
-
-def _may_pass(error: OSError, *, has_started: bool) -> bool:
-    """Return whether an error may be temporary, unlike a missing file, a bad certificate or a full disk."""
-    import requests
-
-    if not isinstance(error, requests.RequestException):
-        return False
-    if isinstance(error, requests.HTTPError) and error.response is not None:
-        return error.response.status_code >= 500 or error.response.status_code in (408, 429)
-    unreachable = ConnectionRefusedError | TimeoutError | socket.gaierror | ssl.SSLCertVerificationError
-    return has_started or not isinstance(_find_root_cause(error), unreachable)
+    retry = Retry(
+        total=3,
+        # A machine without internet should go on to the next source at once.
+        connect=3 if have else 0,
+        other=0,
+        status_forcelist=(408, 429, *range(500, 600)),
+        backoff_factor=RETRY_BACKOFF_S,
+        respect_retry_after_header=False,
+        raise_on_status=False,
+    )
+    with requests.Session() as session:
+        for scheme in ("http://", "https://"):
+            session.mount(scheme, requests.adapters.HTTPAdapter(max_retries=retry))
+        with session.get(url, headers=headers, stream=True, timeout=_TIMEOUT_S) as response:
+            if have and response.status_code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                return
+            response.raise_for_status()
+            if response.status_code != HTTPStatus.PARTIAL_CONTENT:
+                have = 0
+            length = response.headers.get("Content-Length", "")
+            total = have + int(length) if length.isdecimal() else None
+            progress = tqdm(total=total, initial=have, ncols=79, unit="B", unit_scale=True)
+            with progress, open(partial, "ab" if have else "wb") as out:
+                for chunk in response.iter_content(1 << 16):
+                    progress.update(out.write(chunk))
 
 
 def _get_size(file: Path) -> int:
     return file.stat().st_size if file.exists() else 0
 
 
-def _find_root_cause(error: BaseException) -> BaseException:
-    while (inner := error.__cause__ or error.__context__) is not None:
-        error = inner
-    return error
-
-
 def _describe_root_cause(error: BaseException) -> str:
     """Return the innermost message of a network error, such as "Connection refused"."""
-    cause = _find_root_cause(error)
-    return str(getattr(cause, "strerror", None) or cause)
+    while (inner := error.__cause__ or error.__context__) is not None:
+        error = inner
+    return str(getattr(error, "strerror", None) or error)
