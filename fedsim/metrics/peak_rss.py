@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 
-from fedsim.system.process_resources import has_child_processes, read_parent_pids, read_peak_memory
+import psutil
+
+from fedsim.system.process_resources import has_child_processes, read_peak_memory
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:
@@ -34,7 +37,6 @@ def list_process_tree(root: int) -> set[int]:
     tree = {root}
     if root == os.getpid() and not has_child_processes():  # Scanning all processes can take longer than a short run.
         return tree
-    parents = read_parent_pids()
-    while children := {child for child, parent in parents.items() if parent in tree} - tree:
-        tree |= children
+    with suppress(psutil.Error):
+        tree |= {child.pid for child in psutil.Process(root).children(recursive=True)}
     return tree

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 from fedsim.system import process_resources
 
@@ -68,31 +69,7 @@ def supports_cross_machine_locks(folder: Path) -> bool:
 
 def _list_mounts() -> list[MountedFilesystem]:
     try:
-        lines = (process_resources.PROC / "self" / "mounts").read_text(errors="surrogateescape").splitlines()
-    except OSError:
-        return _list_mounts_with_psutil()
-    rows = (line.split(" ") for line in lines)
-    return [
-        MountedFilesystem(_unescape_mount_path(row[1]), row[2], frozenset(row[3].split(",")))
-        for row in rows
-        if len(row) > 3
-    ]
-
-
-def _list_mounts_with_psutil() -> list[MountedFilesystem]:
-    try:
-        import psutil
-
         mounts = psutil.disk_partitions(all=True)
-    except (ImportError, OSError):
+    except OSError:
         return []
     return [MountedFilesystem(mount.mountpoint, mount.fstype, frozenset(mount.opts.split(","))) for mount in mounts]
-
-
-def _unescape_mount_path(field: str) -> str:
-    r"""Decode the octal escapes in the kernel's table of mounts.
-
-    >>> _unescape_mount_path(r"/mnt/lab\040share")
-    '/mnt/lab share'
-    """
-    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)

@@ -1,19 +1,19 @@
-"""Operating system features that not every platform has, each with a fallback. Only Linux is tested.
+"""File locks, and the memory, cores and files that this process may use. Only Linux is tested.
 
-macOS is POSIX without /proc. There, psutil is installed as a dependency and provides the same information. Windows is
-rejected at start-up. Two other Linux-only features have their fallbacks where they are used: memory shared by file
-descriptor (`backends.shared_memory`; otherwise `shared_files`), and ending a child process with its parent
-(`backends.processes.worker`; otherwise the child ends at its next heartbeat).
+What psutil does not know is read from /proc, which macOS lacks: the limits of a cgroup, the processor's name, the peak
+memory of another process, and the kills for lack of memory.
 """
 
 from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import logging
 import math
 import os
 import platform
+import resource
 import shutil
 import stat
 import subprocess
@@ -22,17 +22,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+
+import psutil
 
 from fedsim.system import cgroup
-
-try:
-    import fcntl
-    import resource
-except ImportError:  # no POSIX
-    HAS_LOCKS = False
-else:
-    HAS_LOCKS = True
 
 PROC = Path("/proc")
 LOCKS_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL})
@@ -44,10 +37,9 @@ def hold_folder_lock(folder: Path) -> Iterator[None]:
     """Wait for a folder's lock and hold it during a `with` block. Go on without it where there are no locks."""
     with ExitStack() as stack:
         with suppress(OSError):
-            if HAS_LOCKS:
-                handle = os.open(folder, os.O_RDONLY)
-                stack.callback(os.close, handle)
-                fcntl.flock(handle, fcntl.LOCK_EX)
+            handle = os.open(folder, os.O_RDONLY)
+            stack.callback(os.close, handle)
+            fcntl.flock(handle, fcntl.LOCK_EX)
         yield
 
 
@@ -57,8 +49,6 @@ def lock_file(file: int) -> None:
     On a file system without locks (Lustre without the option `flock`, NFS without a lock daemon), log one warning and
     continue without the lock. Raises BlockingIOError if another process holds the lock.
     """
-    if not HAS_LOCKS:
-        return
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -75,26 +65,18 @@ def _warn_file_locks_unsupported(reason: str | None) -> None:
 
 
 def get_open_file_limit(default: int) -> int:
-    """Return how many files this process may have open, or `default` if there is no limit or it cannot be queried."""
-    if not HAS_LOCKS:
-        return default
+    """Return how many files this process may have open, or `default` if there is no limit."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return default if soft == resource.RLIM_INFINITY else soft
 
 
 def count_unused_descriptors() -> int:
     """Return how many more files this process may open."""
-    limit = get_open_file_limit(sys.maxsize)
-    try:
-        return limit - len(os.listdir("/dev/fd"))
-    except OSError:
-        return limit // 2
+    return get_open_file_limit(sys.maxsize) - int(psutil.Process().num_fds())
 
 
 def read_memory_ulimits() -> dict[str, int]:
     """Return this process's memory limits in bytes, under the keys `ulimit -v` and `ulimit -d` if they are set."""
-    if not HAS_LOCKS:
-        return {}
     kinds = {"ulimit -v": resource.RLIMIT_AS, "ulimit -d": resource.RLIMIT_DATA}
     soft = {command: resource.getrlimit(kind)[0] for command, kind in kinds.items()}
     return {command: size for command, size in soft.items() if size != resource.RLIM_INFINITY}
@@ -117,24 +99,9 @@ def has_files_open_for_writing() -> bool:
     return False
 
 
-def read_own_peak_memory() -> int:
-    """Return the peak resident memory of this process in bytes, or 0 if the platform does not report it."""
-    if not HAS_LOCKS:
-        return 0
-    scale = 1 if sys.platform == "darwin" else 1024  # macOS counts bytes, others KiB
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * scale
-
-
 def read_free_ram() -> int:
-    """Return the bytes that this process can allocate without swapping or exceeding its cgroup's memory limit.
-
-    Without /proc, return the machine's total memory.
-    """
-    try:
-        lines = (PROC / "meminfo").read_text(encoding="ascii").splitlines()
-    except OSError:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") if hasattr(os, "sysconf") else sys.maxsize
-    available = next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
+    """Return the bytes that this process can allocate without swapping or exceeding its cgroup's memory limit."""
+    available: int = psutil.virtual_memory().available
     below_limit = cgroup.read_free_memory(PROC)
     return available if below_limit is None else min(available, below_limit)
 
@@ -218,69 +185,24 @@ def has_child_processes() -> bool:
     return True
 
 
-def read_parent_pids() -> dict[int, int]:
-    """Return the parent process ID of every visible process."""
-    if _has_procfs():
-        return {int(name): _read_parent_pid(name) for name in os.listdir(PROC) if name.isdigit()}
-    ps = _import_psutil()
-    return {} if ps is None else {process.pid: process.info["ppid"] or 0 for process in ps.process_iter(["ppid"])}
-
-
-def _read_parent_pid(process: str) -> int:
-    try:
-        # The format is "pid (name) state ppid ...", and the name may contain parentheses.
-        with open(f"{PROC}/{process}/stat", "rb") as file:
-            return int(file.read().rpartition(b")")[2].split()[1])
-    except (OSError, IndexError, ValueError):
-        return 0  # the process has just ended
-
-
 def read_peak_memory(process: int) -> int:
     """Return the peak resident memory of a process in bytes, or 0 if it has ended.
 
-    On systems without /proc, such as macOS, a process can read only its own peak. For any other process, the result is
-    then its current resident memory.
+    On macOS, a process can read only its own peak. For any other, the result is its current resident memory.
     """
-    if _has_procfs():
-        try:
-            lines = (PROC / str(process) / "status").read_text(errors="replace").splitlines()
-        except OSError:
-            return 0
+    with suppress(OSError):
+        lines = (PROC / str(process) / "status").read_text(errors="replace").splitlines()
         return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), 0)
     if process == os.getpid():
-        return read_own_peak_memory()
-    memory = _call_psutil_process_method(process, "memory_info")
-    return 0 if memory is None else int(memory.rss)
+        scale = 1 if sys.platform == "darwin" else 1024  # macOS counts bytes, others KiB
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * scale
+    with suppress(psutil.Error):
+        return int(psutil.Process(process).memory_info().rss)
+    return 0
 
 
 def read_command_line(process: int) -> str:
     """Return the command line or title of a process, or an empty string if it has ended."""
-    if _has_procfs():
-        try:
-            return (PROC / str(process) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
-        except OSError:
-            return ""
-    return " ".join(_call_psutil_process_method(process, "cmdline") or ())
-
-
-def _has_procfs() -> bool:
-    return (PROC / "self" / "status").exists()
-
-
-def _import_psutil() -> Any:
-    try:
-        import psutil
-    except ImportError:  # a dependency only on systems without /proc
-        return None
-    return psutil
-
-
-def _call_psutil_process_method(process: int, method: str) -> Any:
-    """Call the psutil method named `method` on a process. Return None if it has ended or access is denied."""
-    ps = _import_psutil()
-    if ps is None:
-        return None
-    try:
-        return getattr(ps.Process(process), method)()
-    except ps.Error:
-        return None
+    with suppress(psutil.Error):
+        return " ".join(psutil.Process(process).cmdline())
+    return ""

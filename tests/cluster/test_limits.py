@@ -7,8 +7,10 @@ import os
 import socket
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import psutil
 import pytest
 
 import fedsim
@@ -64,7 +66,6 @@ def mock_machine(layout: Any, folder: Path, patch: pytest.MonkeyPatch, affinity:
     """Mock a machine with 128 cores and 512 GB of free memory, and the given cgroup files."""
     membership, mount, files = layout
     proc = {
-        "meminfo": f"MemAvailable: {512 * GB // 1024} kB",
         "self/cgroup": membership,
         "self/mountinfo": "1 1 0:1 / / rw - ext4 /dev/sda rw\n1 1 0:1 " + mount.format(root=folder / "cgroup"),
     }
@@ -73,6 +74,7 @@ def mock_machine(layout: Any, folder: Path, patch: pytest.MonkeyPatch, affinity:
             (folder / top / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / top / name).write_text(f"{text}\n")
     patch.setattr(process_resources, "PROC", folder / "proc")
+    patch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=512 * GB))
     patch.setattr(os, "cpu_count", lambda: 128)
     patch.setattr(os, "sched_getaffinity", lambda _: set(range(affinity)), raising=False)
 

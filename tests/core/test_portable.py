@@ -1,4 +1,4 @@
-"""A serial run needs no Linux-only feature, and psutil replaces /proc on other systems."""
+"""A serial run needs no Linux-only feature."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from fedsim.supported import BEYOND, FIRST
 from fedsim.system import process_resources
 
 ROOT = Path(__file__).parents[2]
-LINUX = re.compile(r"/proc\b|memfd_create|sched_getaffinity|/dev/shm|import (?:fcntl|resource)\b|prctl\(")
+LINUX = re.compile(r"/proc\b|memfd_create|sched_getaffinity|/dev/shm|prctl\(")
 """What other systems lack."""
 GUARDED = {
     "system/process_resources.py",
@@ -27,29 +27,8 @@ GUARDED = {
     "backends/shared_memory.py",
     "models/modules/shared_frozen_weights.py",
     "backends/processes/worker.py",
-    "backends/ray/reaper.py",
 }
 
-WITHOUT_LINUX = """
-import os, sys
-sys.modules["fcntl"] = sys.modules["resource"] = sys.modules["psutil"] = None
-vars(os).pop("memfd_create", None)
-del os.sched_getaffinity
-def hidden(asked):
-    def ask(path, *more, **options):
-        if str(path).startswith("/proc"):
-            raise FileNotFoundError(2, "hidden", str(path))
-        return asked(path, *more, **options)
-    return ask
-def refuse(event, given):
-    if event in ("open", "os.listdir", "os.scandir") and str(given[0]).startswith("/proc"):
-        raise FileNotFoundError(2, "hidden", str(given[0]))
-os.stat = hidden(os.stat)
-sys.addaudithook(refuse)
-from fedsim.cli import main
-assert main(["validate", "s.yaml"]) == 0
-sys.exit(main(["run", "s.yaml", "--out", "out"]))
-"""
 SCENARIO = """
 name: elsewhere
 data: {dataset: quadratic, centers: [[1.0, 2.0], [3.0, 5.0], [0.0, 1.0]]}
@@ -65,11 +44,10 @@ participation: {kind: bernoulli, probabilities: 0.5}
 @pytest.mark.slow
 @pytest.mark.full
 @pytest.mark.needs("linux")
-def test_a_serial_run_needs_neither_locks_nor_proc(tmp_path: Path) -> None:
+def test_a_serial_run_needs_no_feature_of_linux(tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(SCENARIO)
-    done = subprocess.run(
-        [sys.executable, "-c", WITHOUT_LINUX], cwd=tmp_path, capture_output=True, text=True, check=False
-    )
+    command = [sys.executable, ROOT / "tests/without_linux.py", sys.executable, "-m", "fedsim", "run", "s.yaml"]
+    done = subprocess.run([*command, "--out", "out"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "out/params.npz").is_file()
 
@@ -82,39 +60,40 @@ def test_linux_only_features_are_used_in_few_modules() -> None:
     assert found == {Path("fedsim", name) for name in GUARDED}
 
 
-def test_psutil_gives_the_same_results_as_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_memory_of_a_child_is_counted_with_and_without_proc(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     program = "x = bytearray(50_000_000); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        from_proc = list_process_tree(os.getpid()), process_resources.read_command_line(child.pid).strip()
+        assert child.pid in list_process_tree(os.getpid())
+        assert process_resources.read_command_line(child.pid).endswith(program)
+        assert peak_rss_bytes(child.pid) > 50_000_000
         monkeypatch.setattr(process_resources, "PROC", tmp_path)
-        assert (list_process_tree(os.getpid()), process_resources.read_command_line(child.pid).strip()) == from_proc
-        assert child.pid in from_proc[0]
         assert peak_rss_bytes(child.pid) > 50_000_000
         assert peak_rss_bytes() > peak_rss_bytes(child.pid)
     assert process_resources.read_peak_memory(child.pid) == 0
     assert process_resources.read_command_line(child.pid) == ""
 
 
-def test_leftover_ray_processes_are_found_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = str(tmp_path / "session")
-    command = [sys.executable, "-c", "print(flush=True); input()", "ray"]
-    environment = os.environ | {reaper.SESSION_VARIABLE: folder}
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as child:
-        assert child.stdout is not None
-        child.stdout.readline()
-        assert list(reaper.find_session_processes(folder)) == [child.pid]
-        monkeypatch.setattr(reaper, "PROC", tmp_path / "none")
-        assert list(reaper.find_session_processes(folder)) == [child.pid]
+def test_leftover_ray_processes_are_found_by_their_environment_or_their_log(tmp_path: Path) -> None:
+    folder = tmp_path.resolve() / "session"
+    folder.mkdir()
+    program = ["-c", "print(flush=True); input()", "ray"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    environment = os.environ | {reaper.SESSION_VARIABLE: str(folder)}
+    with (
+        (folder / "worker.log").open("w") as log,
+        subprocess.Popen([sys.executable, *program], env=environment, **pipes) as marked,
+        subprocess.Popen(["ray::IDLE"], executable="cat", stderr=log, **pipes) as titled,
+    ):
+        marked.stdout.readline()
+        assert set(reaper.find_session_processes(str(folder))) == {marked.pid, titled.pid}
         assert list(reaper.find_session_processes(f"{folder}2")) == []
 
 
-def test_leftover_ray_processes_are_killed_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    there = tmp_path / "reaper.py"
-    there.write_text(Path(reaper.__file__).read_text(encoding="utf-8").replace('"/proc"', '"/none"'), encoding="utf-8")
-    monkeypatch.setattr(reaper, "__file__", str(there))
-    monkeypatch.setattr(reaper, "PROC", Path("/none"))
+def test_leftover_ray_processes_are_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "session"
     folder.mkdir()
     monkeypatch.setenv(reaper.SESSION_VARIABLE, str(folder))

@@ -9,7 +9,9 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from fedsim.core import ScenarioError
@@ -18,7 +20,7 @@ from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.store.database import Store
 from fedsim.store.sink import DatabaseSink, write_spool_file_to_database
 from fedsim.store.sqlalchemy_engines import JOURNAL_VARIABLE
-from fedsim.system import filesystems, process_resources
+from fedsim.system import filesystems
 from tests.metrics.conftest import done, started
 
 WRITERS, ROUNDS = 8, 25
@@ -76,12 +78,11 @@ def assert_eight_writers_lose_nothing(file: Path, environment: dict[str, str]) -
 
 def mount_as(kind: str, options: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a folder that the table of mounts lists with this type and these options, on top of autofs."""
-    folder, table = tmp_path / "lab share", tmp_path / "proc" / "self" / "mounts"
+    folder = tmp_path / "lab share"
     folder.mkdir(exist_ok=True)
-    table.parent.mkdir(parents=True, exist_ok=True)
-    point = str(folder.resolve()).replace(" ", r"\040")
-    table.write_text(f"/dev/sda / ext4 rw 0 0\nauto {point} autofs rw 0 0\nserver:/lab {point} {kind} {options} 0 0\n")
-    monkeypatch.setattr(process_resources, "PROC", tmp_path / "proc")
+    rows = [("/", "ext4", "rw"), (str(folder.resolve()), "autofs", "rw"), (str(folder.resolve()), kind, options)]
+    mounts = [SimpleNamespace(mountpoint=point, fstype=type, opts=opts) for point, type, opts in rows]
+    monkeypatch.setattr(psutil, "disk_partitions", lambda all: mounts)
     filesystems.supports_cross_machine_locks.cache_clear()
     return folder
 

@@ -65,7 +65,7 @@ def test_products_are_right_with_any_copies_and_follow_the_weights_that_train(co
 def test_memory_is_released_only_once_it_outgrows_a_step(monkeypatch):
     sizes = [100, 104, 110, 108, 112, 120, 90, 113]
     released = []
-    monkeypatch.setattr(heap_growth, "_count_resident_pages", lambda: sizes[0])
+    monkeypatch.setattr(heap_growth, "_read_resident_bytes", lambda: sizes[0])
     monkeypatch.setattr(heap_growth, "release_freed_memory", lambda: released.append(sizes[0]))
     trimmer = heap_growth.HeapTrimmer()
     while sizes:

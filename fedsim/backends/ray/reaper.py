@@ -6,7 +6,7 @@ which happens when the driver finishes or dies.
 A session's processes have the folder's name in their environment. Ray's Python workers overwrite that memory with their
 process title, so they are recognized by the log files that they hold open in the folder.
 
-This file is run by path. It imports only the standard library, and psutil on systems without /proc.
+This file is run by path. It imports only the standard library and psutil.
 """
 
 from __future__ import annotations
@@ -20,50 +20,30 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 SESSION_VARIABLE = "FEDSIM_SESSION"
 """The environment variable that holds the session's folder. Every process of a local Ray session inherits it."""
 KILL_TIMEOUT_S = 10.0
-PROC = Path("/proc")
 
 
 def find_session_processes(folder: str) -> Iterator[int]:
     """Yield the ids of the processes that belong to the local Ray session in `folder`."""
-    if not PROC.is_dir():
-        yield from _find_processes_with_psutil(folder)
-    for entry in PROC.glob("[0-9]*"):
-        try:
-            if int(entry.name) != os.getpid() and _is_process_in_ray_session(entry, folder):
-                yield int(entry.name)
-        except OSError:  # the process has just ended, or belongs to another user
-            continue
+    for process in map(int, psutil.pids()):
+        # A process may just have ended, or belong to another user.
+        with suppress(psutil.Error, OSError):
+            if process != os.getpid() and _is_in_session(psutil.Process(process), folder):
+                yield process
 
 
-def _find_processes_with_psutil(folder: str) -> Iterator[int]:
-    """Yield the processes of a local Ray session, for cleanup. This uses psutil, for systems without /proc."""
-    import psutil
-
-    for process in psutil.process_iter():
-        try:
-            command = " ".join(process.cmdline())
-            in_session = process.environ().get(SESSION_VARIABLE) == folder
-            if process.pid != os.getpid() and "ray" in command and Path(__file__).name not in command and in_session:
-                yield process.pid
-        except (psutil.Error, OSError):
-            continue
-
-
-def _is_process_in_ray_session(process: Path, folder: str) -> bool:
-    command = (process / "cmdline").read_bytes()
-    marked = f"{SESSION_VARIABLE}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
-    if Path(__file__).name.encode() in command:  # the reaper itself, whose path contains "ray"
+def _is_in_session(process: psutil.Process, folder: str) -> bool:
+    command = " ".join(process.cmdline())
+    # The path of the reaper itself contains "ray".
+    if "ray" not in command or Path(__file__).name in command:
         return False
-    return b"ray" in command and (
-        marked or (command.startswith(b"ray::") and _process_has_file_open_in_folder(folder, process))
-    )
-
-
-def _process_has_file_open_in_folder(folder: str, process: Path) -> bool:
-    return any(os.readlink(file).startswith(f"{folder}/") for file in (process / "fd").iterdir())
+    if process.environ().get(SESSION_VARIABLE) == folder:
+        return True
+    return command.startswith("ray::") and any(file.path.startswith(f"{folder}/") for file in process.open_files())
 
 
 def clean_up_session(folder: str) -> None:

@@ -283,9 +283,7 @@ def start_local_session(folder: Path, init: Callable[[], Any], notice: Callable[
 def _start_cleanup_process(folder: Path) -> subprocess.Popen[bytes]:
     """Start a process that kills the Ray session's processes and removes its folder, even if fedsim is killed."""
     os.environ[SESSION_VARIABLE] = str(folder)
-    # -S starts faster, but outside Linux the reaper needs psutil from site-packages.
-    flags = ["-S"] if reaper.PROC.is_dir() else []
-    command = [sys.executable, "-E", *flags, reaper.__file__, str(folder)]
+    command = [sys.executable, "-P", reaper.__file__, str(folder)]
     # Detached from the terminal, so that Ctrl-C does not reach it.
     return subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
 

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.system import shared_files
-from fedsim.system.process_resources import HAS_LOCKS, release_freed_memory
+from fedsim.system.process_resources import release_freed_memory
 
 MIN_SHARED_TENSOR_BYTES = 256 << 10
 """The minimum size in bytes of a frozen parameter that is shared between processes. Smaller ones include those that
@@ -240,9 +240,6 @@ def _lock_shared_memory_registry() -> Iterator[Path | None]:
     Without the lock, processes that start at the same time would each create their own copy of the weights. Yield None
     if the folder cannot be used.
     """
-    if not HAS_LOCKS:
-        yield None
-        return
     folder = Path(tempfile.gettempdir()) / f"fedsim-frozen-{os.getuid()}"
     folder.mkdir(mode=0o700, exist_ok=True)
     if folder.is_symlink() or folder.stat().st_uid != os.getuid():
