@@ -45,7 +45,6 @@ from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, p
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
-from fedsim.core.behaviors import CURRENT, KERNELS_OF_0_3, Behaviors
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.local_training import TUNED_KERNELS
@@ -144,11 +143,8 @@ class Evaluator:
         sized_for: str | None = None,
         kernel: str = "sequential",
         *,
-        rules: Behaviors = CURRENT,
-        earlier_kernels: bool = False,
         text: TextPlan | None = None,
     ) -> None:
-        self._rules = rules
         self.array_device = TrainingDevice(device) if isinstance(device, str) else device
         self._device = self.array_device.device
         set_reproducible_numerics(str(self._device))
@@ -181,7 +177,7 @@ class Evaluator:
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module = module.to(self._device)
         self._name = format_model_name(config, module)
-        self.use_training_kernel_speedups(kernel, earlier=earlier_kernels, text=text)
+        self.use_training_kernel_speedups(kernel, text=text)
         self.layout = build_parameter_layout(self._module, config.buffer_mode)
         self._is_custom = (
             config.is_custom_module or self._loss.is_custom
@@ -195,16 +191,14 @@ class Evaluator:
         self._cached_batches: dict[int, tuple[Tensor, Tensor]] = {}
         self._fine_tuning: tuple[LocalTrainingConfig, Trainer] | None = None
 
-    def use_training_kernel_speedups(self, kernel: str, *, earlier: bool = False, text: TextPlan | None = None) -> None:
+    def use_training_kernel_speedups(self, kernel: str, *, text: TextPlan | None = None) -> None:
         """Make evaluation use the same speedups as the local training implementation named `kernel`."""
-        if earlier:
-            self._rules &= KERNELS_OF_0_3
-        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape, rules=self._rules)
+        self._forward = choose_evaluation_forward_fn(self._module, kernel, self.data.input_shape)
         if kernel == "native":
             table = get_known_table(self._config, self._module, self.data.input_shape)
             # A module may use other layers in eval mode than in training.
             with suppress(UnsupportedError):
-                self._forward = NativeForward(self._module, self.data.input_shape, self._rules, table)
+                self._forward = NativeForward(self._module, self.data.input_shape, table)
         self._kernel = kernel
         self._text_plan = text
 
@@ -245,7 +239,7 @@ class Evaluator:
 
     @cached_property
     def _cached_forward(self) -> CachedForward | None:
-        if not self._rules.caches_features or not self.may_cache_features or takes_whole_output(self._loss):
+        if not self.may_cache_features or takes_whole_output(self._loss):
             return None
         tuned = self._kernel in TUNED_KERNELS
         backbone = find_cacheable_backbone(self._config, self._module, self._read_trial_batch, tuned=tuned)
@@ -290,12 +284,12 @@ class Evaluator:
         is_convolutional = self._kernel in TUNED_KERNELS or (is_native and has_convolutions(self._module))
         if is_native and not is_convolutional and NATIVE_BATCH_SIZE * example_bytes <= 2 * LARGE_BATCH_BYTES:
             return NATIVE_BATCH_SIZE
-        is_tuned = is_convolutional and self._rules.tuned_evaluation and self._sized_for == "cpu"
+        is_tuned = is_convolutional and self._sized_for == "cpu"
         return min(size, CONVOLUTION_BATCH_SIZE) if is_tuned else size
 
     def _uses_batch_statistics(self) -> bool:
         is_tried = self._config.is_custom_module and not isinstance(self._config, NormalizedNetwork)
-        return is_tried and self._rules.thorough_trials and mixes_examples(self._module, self._read_trial_batch())
+        return is_tried and mixes_examples(self._module, self._read_trial_batch())
 
     def check_model_and_loss(self) -> None:
         """Check on two test examples that the loss and the metrics can compare the model's outputs with the targets.
@@ -485,9 +479,9 @@ class Evaluator:
     @cached_property
     def _can_stack_own_models(self) -> bool:
         """Whether batched products can serve. Their rounding changes an accuracy only if two logits almost tie."""
-        if not self._rules.tuned_evaluation or not self._counts_hits or self._module_buffers:
+        if not self._counts_hits or self._module_buffers:
             return False
-        is_native = self._kernel == "native" and self._rules.native_small_models and is_small(self._module, self._rules)
+        is_native = self._kernel == "native" and is_small(self._module)
         if not is_native and self._kernel != "stack":
             return False
         is_known = self._config.training_kernel_name == "stack" and not self._config.is_custom_module
@@ -513,11 +507,10 @@ class Evaluator:
         """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
         if self._fine_tuning is None or self._fine_tuning[0] != work:
             seed = rng.derive_rng_key(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
-            # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the batch seed.
-            model_seed = self._seed if work.rules.sizes_by_memory else seed
             cached = replace(work, caches_features=True, kernel="native" if self._kernel == "native" else "torch")
             cached = replace(cached, text_plan=self._text_plan)
-            trainer = Trainer(self._config, cached, self.data, model_seed, str(self._device), self._loss)
+            # Frozen weights may be random, so the module needs the run's seed.
+            trainer = Trainer(self._config, cached, self.data, self._seed, str(self._device), self._loss)
             self._fine_tuning = work, trainer.with_training_settings(work, seed)
         return self._fine_tuning[1]
 

@@ -26,7 +26,7 @@ from fedsim.clients.kernels.data_loading import (
     may_apply_random_transforms,
 )
 from fedsim.clients.kernels.factory import KernelFactory
-from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory
+from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory, has_convolutions
 from fedsim.clients.kernels.lanes.batching import ClientsToLanesSplitter
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.quadratic import QuadraticKernel
@@ -47,7 +47,6 @@ from fedsim.core.aggregation_requests import Vector
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.group_lengths import count_by_group
-from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.data import QuadraticData
@@ -403,8 +402,10 @@ class Trainer:
         return self._create_plain_trainer(LocalTrainingConfig(local_steps=1, batch_size=self.work.batch_size, lr=1.0))
 
     def _create_plain_trainer(self, work: LocalTrainingConfig) -> Trainer:
-        tuned = self.kernel_choice.kernel in TUNED_KERNELS
-        work = replace(work, rules=replace(self.work.rules, tuned_convolutions=tuned))
+        is_untuned = self._device.type == "cpu" and self.kernel_choice.kernel in ("sequential", "vmap")
+        if is_untuned and has_convolutions(self.module):
+            # The convolutions must round as they do in training.
+            work = replace(work, lane=1)
         work = replace(work, text_plan=self.kernel_choice.text)
         work = replace(work, kernel="torch" if self.kernel_choice.native is None else "native")
         if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too

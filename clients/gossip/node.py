@@ -72,7 +72,7 @@ class GossipNode(Node):
             self.tensors = ParameterTensorSlices.from_layout(layout, settings.tensors)
         self.arithmetic = Arithmetic(self.tensors)
         needs_numpy = settings.compression is not None or settings.average is not None
-        if self.device.is_gpu and self.trainer.work.rules.gossips_on_gpu and not needs_numpy:
+        if self.device.is_gpu and not needs_numpy:
             self.arithmetic = GpuArithmetic(self.tensors, self.device)
         self.inbox: Inbox = {}
         self.keeps_optimizer_state = OPTIMIZER in self.store

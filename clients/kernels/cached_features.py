@@ -89,7 +89,7 @@ def find_client_features(
     read_trial_batch: Callable[[], Tensor],
 ) -> ClientFeatures | None:
     """Return the source of the features of the module's frozen backbone, or None if training cannot gain from one."""
-    if not work.caches_features or not work.rules.caches_features or work.lane == 1:
+    if not work.caches_features or work.lane == 1:
         return None
     if work.augment or work.precision != "float32" or work.gradient_checkpointing:
         return None

@@ -10,7 +10,6 @@ training the clients one at a time only under these conditions:
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
@@ -21,7 +20,6 @@ from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.models import Model
 from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.buffers import ModuleBuffers, find_norm_layers_with_running_stats
@@ -75,14 +73,7 @@ class CustomModelCheckResult:
 
 
 def check_custom_model(
-    config: Model,
-    module: nn.Module,
-    x: Tensor,
-    y: Tensor,
-    loss: Loss,
-    outputs: int,
-    *,
-    rules: Behaviors = CURRENT,
+    config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int
 ) -> CustomModelCheckResult:
     """Test a custom model on the batch (x, y), and return the fastest implementation of local training that suits it.
 
@@ -99,15 +90,14 @@ def check_custom_model(
     before = buffers.read()
     model_name = format_model_name(config, module)
     frozen_hashes = hash_frozen_tensors(module)
-    # A model may change its input in place. In earlier releases, the changed batch took part in the choice of a kernel.
-    read: Callable[[], Tensor] = x.clone if rules.thorough_trials else lambda: x
     unbatchable = _explain_why_model_cannot_batch(module)
     if x.is_cuda and any(weight.dtype == torch.bfloat16 for weight in module.parameters()):
         warn_if_bfloat16_is_emulated()
     with random_generators.restoring_generators(x.device), restoring_module_tensors(module), without_tf32(x):
         random_generators.seed_global_generators(_TRIAL_SEED, x.device)
         versions = _read_parameter_version_counters(module)
-        output = _compute_and_check_model_output(model_name, module, read(), y, loss, outputs)
+        # Each pass gets a copy of the batch, because a model may change its input in place.
+        output = _compute_and_check_model_output(model_name, module, x.clone(), y, loss, outputs)
         is_random = random_generators.has_used_randomness_since_seeding(_TRIAL_SEED, x.device)
         changed_buffers = buffers.find_changed_buffers(before)
         edited = [
@@ -128,12 +118,12 @@ def check_custom_model(
                 f"model: {model_name} writes into {' and '.join(written)}, and other worker processes would not see "
                 "the change; store such state in a buffer (register_buffer), and update the buffer without `.data`"
             )
-        _reject_changing_model_attributes(model_name, module, read(), y, loss)
+        _reject_changing_model_attributes(model_name, module, x.clone(), y, loss)
         buffers.load(before)
         is_stateful = not (edited or unbatchable or loss.couples_examples)
         if changed_buffers:
             norm_layers = tuple(find_norm_layers_with_running_stats(module))
-            norm_layers = () if not norm_layers or _can_train_on_one_example(module, read()) else norm_layers
+            norm_layers = () if not norm_layers or _can_train_on_one_example(module, x.clone()) else norm_layers
             reason = f"its buffers change during training ({', '.join(changed_buffers[:3])})"
             return CustomModelCheckResult("sequential", reason, norm_layers, is_stateful=is_stateful)
         if is_random:
@@ -149,13 +139,12 @@ def check_custom_model(
         add_noise_to_weights(list_trainable_parameters(module))
         if loss.has_analytic_gradient and is_plain_mlp(module, x):
             return CustomModelCheckResult("stack")
-        if rules.avoids_vmap:
-            for log_softmax in (False, True):
-                is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
-                if is_mlp and is_cross_entropy(loss, module(read()), y, of_log_softmax=log_softmax):
-                    return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
-        result = _check_vmap_gradients(module, read, y, loss)
-        if result.kernel != "vmap" or result.unused_parameters or not rules.avoids_vmap or x.is_cuda:
+        for log_softmax in (False, True):
+            is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
+            if is_mlp and is_cross_entropy(loss, module(x.clone()), y, of_log_softmax=log_softmax):
+                return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
+        result = _check_vmap_gradients(module, x, y, loss)
+        if result.kernel != "vmap" or result.unused_parameters or x.is_cuda:
             return result
         return replace(result, dense_stepper=trace_dense_network(module, loss, x, y))
 
@@ -275,14 +264,11 @@ def _can_train_on_one_example(module: nn.Module, x: Tensor) -> bool:
     return True
 
 
-def _check_vmap_gradients(
-    module: nn.Module, read: Callable[[], Tensor], y: Tensor, loss: Loss
-) -> CustomModelCheckResult:
+def _check_vmap_gradients(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> CustomModelCheckResult:
     """Test whether `torch.func.vmap` gives a custom model the same gradients as autograd, for two trial clients.
 
     If so, the result selects batched training with `vmap`. Otherwise, it selects training one client at a time.
     """
-    x = read()
     # The second client's batch is padded, which reveals a model whose examples affect each other.
     weights = list_trainable_parameters(module)
     short = max(1, len(x) // 2)
@@ -300,7 +286,7 @@ def _check_vmap_gradients(
         unused = []
         for client, count in enumerate((len(x), short)):
             separate = torch.autograd.grad(
-                loss.compute_batch_mean(module(read()[:count]), y[:count]), weights, allow_unused=True
+                loss.compute_batch_mean(module(x.clone()[:count]), y[:count]), weights, allow_unused=True
             )
             unused.append(frozenset(k for k, gradient in enumerate(separate) if gradient is None))
             for name, gradient in zip(stacked, separate, strict=True):

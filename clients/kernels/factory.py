@@ -104,14 +104,11 @@ class KernelFactory:
         may_draw = self.module_check is not None and self.module_check.kernel == "sequential"
         # A trial would cost training steps of a pretrained model.
         is_tried = self.config.training_kernel_name != "sequential"
-        rules = self.work.rules
-        if not (rules.draws_fast_masks and self.device.type == "cpu" and runs_module and may_draw and is_tried):
+        if not (self.device.type == "cpu" and runs_module and may_draw and is_tried):
             return choice
         x, y = self._read_trial_batch()
         size = self.work.batch_size
-        if not gains_from_fast_dropout(
-            self.module, self.loss, x, y, size, uses_backward=choice.uses_backward, rules=rules
-        ):
+        if not gains_from_fast_dropout(self.module, self.loss, x, y, size, uses_backward=choice.uses_backward):
             return choice
         return replace(choice, reason=f"{choice.reason}; fast dropout", has_fast_dropout=True)
 
@@ -129,7 +126,7 @@ class KernelFactory:
         elif config.is_custom_module or loss.is_custom:
             sample = self._read_trial_batch()
             outputs = loss.count_output_units(targets)
-            self.module_check = check_custom_model(config, module, *sample, loss, outputs, rules=self.work.rules)
+            self.module_check = check_custom_model(config, module, *sample, loss, outputs)
         device = str(self.device)
         check = self.module_check
         choice = choose_kernel(config, self.work, module, shape, device, loss, tokens=tokens, module_check=check)
@@ -149,7 +146,7 @@ class KernelFactory:
             return choice
         # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
         is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
-        if is_standard and self.device.type == "cpu" and self.work.rules.extended_convnets:
+        if is_standard and self.device.type == "cpu":
             return choice
         if self.device.type == "cuda" and check is not None and check.is_stateful:
             from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
@@ -168,7 +165,7 @@ class KernelFactory:
             raise UnsupportedError(f"the library has no layers for the model {self.config.name}")
         if takes_whole_output(loss):
             raise UnsupportedError("it computes only the logits, and the loss takes the whole output")
-        selection.check_input_type(self.work, module, tokens=tokens)
+        selection.check_input_type(module, tokens=tokens)
         y = None if sample is None else sample[1]
         needs_two = bool((self.module_check or _BUILT_IN).running_stats_layers)
         shape = self.data.input_shape
@@ -180,8 +177,7 @@ class KernelFactory:
         self.library_problem = library.find_library_problem()
         if self.library_problem is not None:
             raise UnsupportedError(self.library_problem)
-        rules = self.work.rules
-        is_small = rules.native_small_models and not needs_python and selection.is_small(module, rules)
+        is_small = not needs_python and selection.is_small(module)
         choice = KernelChoice(
             "native", 1, f"version {library.VERSION} of the C library", native=plan, is_small=is_small
         )
@@ -192,9 +188,7 @@ class KernelFactory:
         return choice
 
     def _create_check(self, x: torch.Tensor, y: torch.Tensor) -> KernelCorrectnessCheck:
-        return KernelCorrectnessCheck(
-            self.module, self.loss, self.module_buffers, x, y, self.seed, self.build, self.work.rules
-        )
+        return KernelCorrectnessCheck(self.module, self.loss, self.module_buffers, x, y, self.seed, self.build)
 
     def _read_trial_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""

@@ -24,7 +24,6 @@ from fedsim.clients.kernels.text.backward_trial import RandomDraws
 from fedsim.clients.kernels.text.dropout import attend, drop_out
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
-from fedsim.core.behaviors import Behaviors
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.torch_private import compute_gradients, is_transformed
 from fedsim.models.modules.trial_run import trial_run
@@ -101,7 +100,7 @@ def _is_plain(x: Tensor) -> bool:
 
 
 def gains_from_fast_dropout(
-    module: nn.Module, loss: Loss, x: Tensor, y: Tensor, batch_size: int, *, uses_backward: bool, rules: Behaviors
+    module: nn.Module, loss: Loss, x: Tensor, y: Tensor, batch_size: int, *, uses_backward: bool
 ) -> bool:
     """Try a module on a few examples, and return whether `FastDropout` is both faster for its batches and safe."""
     scale = batch_size / len(x)
@@ -109,13 +108,13 @@ def gains_from_fast_dropout(
         with torch.no_grad(), FastDropout(MIN_VALUES / scale) as counted:
             module(x.clone())
         is_faster = counted.values * scale > MIN_VALUES_PER_CALL * counted.calls
-        return is_faster and not _is_traceable(module, x, rules) and _repeats_masks(module, loss, x, y, uses_backward)
+        return is_faster and not _is_traceable(module, x) and _repeats_masks(module, loss, x, y, uses_backward)
     return False
 
 
-def _is_traceable(module: nn.Module, x: Tensor, rules: Behaviors) -> bool:
+def _is_traceable(module: nn.Module, x: Tensor) -> bool:
     try:
-        trace_table(module, tuple(x.shape[1:]), rules=rules)
+        trace_table(module, tuple(x.shape[1:]))
     except UnsupportedError:
         return False
     return True

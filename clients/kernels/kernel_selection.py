@@ -147,7 +147,7 @@ def choose_kernel(
         count_clients_fitting_in_memory(budget, client_bytes),
         f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
     )
-    if name != "vmap" or not work.rules.avoids_vmap:
+    if name != "vmap":
         return choice
     if module_check is not None and module_check.dense_stepper is not None:
         return replace(choice, kernel="dense")
@@ -183,7 +183,7 @@ def estimate_client_bytes(
     activations = work.batch_size * measure_saved_activation_bytes(module, input_shape, tokens=tokens)
     on_cpu = device_type == "cpu"
     client_bytes = 2 * 4 * size + activations if on_cpu else _estimate_peak_gpu_bytes(work, size, activations)
-    if not config.is_custom_module or not work.rules.sizes_by_memory:
+    if not config.is_custom_module:
         return client_bytes
     # The forward pass counts too, because autograd saves no activations in a frozen backbone.
     example = _make_dummy_input_batch(module, input_shape, tokens)
@@ -202,9 +202,9 @@ def choose_convolution_kernel(
     """
     # A plain sequence of layers uses the `convolution` kernel. It trains several clients at once if it has few channels
     # and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies.
-    if work.lane == 1 or work.memory_saving_option is not None or not work.rules.tuned_convolutions:
+    if work.lane == 1 or work.memory_saving_option is not None:
         return choice
-    chain = trace_module_into_layer_sequence(module, input_shape, rules=work.rules)
+    chain = trace_module_into_layer_sequence(module, input_shape)
     reason = "a chain of convolutions and dense layers"
     if (
         chain is not None
@@ -224,7 +224,7 @@ def choose_convolution_kernel(
         return choice
     if chain is not None:
         return KernelChoice("convolution", 1, reason, chain=chain)
-    tuning = find_convolution_speedups(module, input_shape, rules=work.rules)
+    tuning = find_convolution_speedups(module, input_shape)
     if not tuning.describe():
         return choice
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning)

@@ -27,7 +27,6 @@ from fedsim.clients.kernels.sequential import derive_step_seed
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ClientData, LocalTrainingConfig
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.data import Partitioned
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
@@ -80,7 +79,6 @@ class KernelCorrectnessCheck:
     y: Tensor
     seed: int
     build_kernel: Callable[[KernelChoice, ClientData, LocalTrainingConfig], Kernel]
-    rules: Behaviors = CURRENT
 
     def verify_kernel_or_choose_slower(self, choice: KernelChoice) -> KernelChoice:
         """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
@@ -136,7 +134,7 @@ class KernelCorrectnessCheck:
                 )
             if name is not None:
                 return f"the {choice.kernel} kernel and torch.optim update {name} differently"
-            if choice.native is not None and self.rules.thorough_trials and not self._evaluates_natively_as_pytorch():
+            if choice.native is not None and not self._evaluates_natively_as_pytorch():
                 return "the native kernel and PyTorch evaluate the model differently"
         return None
 
@@ -157,7 +155,7 @@ class KernelCorrectnessCheck:
             self._run_backward(0, 1, len(self.x))
             with evaluation_mode([self.module]):
                 try:
-                    forward = NativeForward(self.module, tuple(self.x.shape[1:]), self.rules)
+                    forward = NativeForward(self.module, tuple(self.x.shape[1:]))
                 except UnsupportedError:
                     # PyTorch then evaluates the model.
                     return True
@@ -237,7 +235,7 @@ class KernelCorrectnessCheck:
         for (name, weight), *changes in zip(named, *updates, strict=True):
             if _differs(*changes, scale=_compute_total_tensor_norm([weight]) + update_norm):
                 return str(name)
-        if self.module_buffers is None or not self.rules.thorough_trials:
+        if self.module_buffers is None:
             return None
         # A buffer may hold infinite values, such as a running minimum.
         vectors = self._read_buffers(), actual.buffers, expected.buffers, nudged.buffers

@@ -119,7 +119,7 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
     def _read_inputs_for_head(self) -> torch.Tensor | None:
         """Return inputs for the forward pass that finds the head, or None to take the layer that was declared last."""
         # The built-in modules declare their layers in order.
-        if not self._config.is_custom_module or not self.work.rules.head_by_order:
+        if not self._config.is_custom_module:
             return None
         rows = self._data.rows(np.array([self._counts.argmax()]), np.zeros((1, 2), np.int64))
         return torch.tensor(rows.x[0], device=self._device)

@@ -261,7 +261,7 @@ def test_wide_layers_agree_with_autograd_on_small_and_large_batches(examples, mo
     torch.testing.assert_close((y, *torch.autograd.grad(y, (x, weight), error)), expected, rtol=0, atol=3e-4)
     with torch.no_grad():
         state = ForwardBackwardState([weight])
-        y, backward = WinogradConvolution(0, skips_small_batches=True)(x, state)
+        y, backward = WinogradConvolution(0)(x, state)
         torch.testing.assert_close((y, backward(error), state.gradients[0]), expected, rtol=0, atol=3e-4)
     assert len(calls) == (2 if examples == 16 else 0)
 

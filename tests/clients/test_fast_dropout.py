@@ -8,12 +8,11 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 import fedsim
-from fedsim.clients.kernels import fast_dropout
+from fedsim.clients.kernels import factory, fast_dropout
 from fedsim.clients.kernels.fast_dropout import MIN_VALUES, FastDropout
 from fedsim.clients.kernels.text.backward_trial import RandomDraws
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.behaviors import Behaviors
 from fedsim.scenario import from_dict
 from tests.clients.fakes import ragged
 
@@ -93,11 +92,17 @@ def test_pytorchs_attention_layer_gets_fast_masks(need_weights):
     assert list_draws(lambda: layer(x, x, x, need_weights=need_weights)) == {"randint"}
 
 
-def test_only_new_runs_of_untraceable_models_with_large_masks_change():
+def train_with_pytorchs_masks(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(factory, "gains_from_fast_dropout", lambda *_, **__: False)
+        return train(Net)
+
+
+def test_only_untraceable_models_with_large_masks_get_fast_ones(monkeypatch):
     is_fast, update = train(Net)
-    was_fast, old_update = train(Net, {"rules": Behaviors.of_release("0.10")})
+    was_fast, plain_update = train_with_pytorchs_masks(monkeypatch)
     assert (is_fast, was_fast) == (True, False)
-    assert update != old_update
+    assert update != plain_update
     assert train(Net, {"lane": 1}) == (True, update)
     assert not train(Net, width=64)[0]
     assert not train(Traceable, {"kernel": "torch"})[0]
@@ -114,7 +119,7 @@ def test_a_repeated_forward_pass_gets_the_same_masks(is_reentrant):
 @pytest.mark.parametrize("is_reentrant", [False, True])
 def test_a_repeated_forward_pass_keeps_pytorchs_masks_if_it_cannot_be_reached(is_reentrant, monkeypatch):
     monkeypatch.setattr(fast_dropout, "_redispatch", None)
-    assert train(Net, is_reentrant=is_reentrant) == train(Net, {"rules": Behaviors.of_release("0.10")})
+    assert train(Net, is_reentrant=is_reentrant) == train_with_pytorchs_masks(monkeypatch)
 
 
 @pytest.mark.slow

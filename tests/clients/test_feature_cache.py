@@ -210,12 +210,6 @@ def test_settings_that_turn_the_cache_off(scenario, changes):
     assert CACHED not in build(scenario, Plain, **changes).trainer.describe()
 
 
-def test_a_stored_run_keeps_its_kernel(scenario):
-    experiment = build(scenario, Plain)
-    work = replace(experiment.trainer.work, earlier_kernels=True)
-    assert CACHED not in Trainer(experiment.scenario.model, work, experiment.data, 0).describe()
-
-
 def test_results_depend_neither_on_the_order_nor_on_the_budget(scenario, monkeypatch):
     together = train(build(scenario, Plain).trainer)
     monkeypatch.setattr(feature_cache, "BASE_BYTES", 0)

@@ -1,6 +1,5 @@
 """On a CPU, `vmap` runs only where it beats a plain loop, and more MLPs use the hand-written kernel."""
 
-import json
 from dataclasses import replace
 from functools import partial
 
@@ -10,7 +9,6 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-import fedsim
 from fedsim.clients.kernels.kernel_selection import MIN_CPU_VMAP_CLIENTS
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
@@ -66,10 +64,8 @@ def assert_equals_plain_loop(model, loss=None):
     ids=["small", "lane of one", "large", "lstm", "explicit lane", "log_softmax", "tanh"],
 )
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
-def test_the_choice_today_and_under_the_earlier_rules(model, options, kernel):
+def test_the_choice_of_a_kernel(model, options, kernel):
     assert build(model, **options).kernel_choice.kernel == kernel
-    earlier = build(model, earlier_kernels=True, **options).kernel_choice
-    assert (earlier.kernel, earlier.min_batched_clients) == ("vmap", 1)
 
 
 def test_vmap_runs_only_in_steps_with_enough_clients():
@@ -137,23 +133,3 @@ def with_all_layers(features, classes):
 def test_the_dense_kernel_takes_only_sequences_of_its_layers(make, kernel):
     assert build(Written(make=make)).kernel_choice.kernel == kernel
     assert_equals_plain_loop(Written(make=make))
-
-
-class LogSoftmaxMlp(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.hidden, self.out = nn.Linear(64, 8), nn.Linear(8, 10)
-
-    def forward(self, x):
-        return functional.log_softmax(self.out(self.hidden(x.flatten(1)).relu()), dim=1)
-
-
-def test_a_stored_run_resumes_with_the_kernel_that_it_began_with(tmp_path):
-    scenario = {"name": "old", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "engine": {"kind": "serial"}}
-    scenario |= {"client": {"local_steps": 1, "kernel": "torch"}, "model": {"name": f"{__file__}:LogSoftmaxMlp"}}
-    assert fedsim.run(scenario, out=tmp_path / "run").summary["engine"]["training"].startswith("stack")
-    path = tmp_path / "run" / ".run.json"
-    note = json.loads(path.read_text())
-    del note["kernel_rules"]
-    path.write_text(json.dumps(note))
-    assert fedsim.resume(tmp_path / "run", rounds=2).summary["engine"]["training"].startswith("vmap")

@@ -151,12 +151,3 @@ def test_tracing_rejects_a_mean_over_the_examples(axes):
 
     # The trial batch has as many examples as the result has rows.
     assert trace_module_into_layer_sequence(Averaging(2, 3, 3), SHAPE) is None
-
-
-@pytest.mark.parametrize(
-    ("name", "kernel"),
-    [("Normalized", "sequential"), ("normalized_windows", "tuned_sequential"), ("Viewing", "sequential")],
-)
-def test_earlier_kernels_leave_these_networks_to_autograd(name, kernel):
-    trainer = Trainer(load_model(name), replace(WORK, earlier_kernels=True), ragged(SHAPE, COUNTS), 7)
-    assert trainer.kernel_choice.kernel == kernel

@@ -9,11 +9,6 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.kernels import factory, kernel_selection
-from fedsim.clients.kernels.convnets import convolution
-from fedsim.core.behaviors import KERNELS_OF_0_3
-from fedsim.engine.run import outputs
-from fedsim.run_folder.metadata import write_run_metadata
 from fedsim.study.inspection.verify import verify
 
 NETS = Path(__file__).parents[1] / "clients" / "conv_nets.py"
@@ -55,13 +50,6 @@ def read_result(run):
     return run.summary["params_sha256"], run.summary["final"]
 
 
-def write_metadata_without_kernel(folder, *arguments):
-    write_run_metadata(folder, *arguments)
-    note = json.loads((folder / ".run.json").read_text())
-    del note["cpu_kernel"], note["kernel_rules"]
-    (folder / ".run.json").write_text(json.dumps(note))
-
-
 def read_kernel(run):
     return json.loads((run.folder / ".run.json").read_text())["cpu_kernel"]
 
@@ -78,55 +66,6 @@ def test_two_hosts_equal_serial(case, base, two_hosts, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["chain", *FURTHER])
-def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path, monkeypatch):
-    def run_both(name):
-        scenario = base | CASES[case]
-        return fedsim.run(scenario, out=tmp_path / name), fedsim.run(scenario, out=tmp_path / f"{name}-half", rounds=2)
-
-    tuned, tuned_half = run_both("tuned")
-    with monkeypatch.context() as earlier:  # Earlier versions had no tuned kernels, and recorded no kernel.
-        earlier.setattr(factory, "choose_convolution_kernel", lambda choice, *_: choice)
-        earlier.setattr(outputs, "write_run_metadata", write_metadata_without_kernel)
-        stored, stored_half = run_both("stored")
-    assert stored.summary["scenario_hash"] == tuned.summary["scenario_hash"]
-    assert stored.summary["params_sha256"] != tuned.summary["params_sha256"]
-    for whole, half in ((tuned, tuned_half), (stored, stored_half)):
-        resumed = fedsim.resume(half.folder, rounds=4)
-        assert read_result(resumed) == read_result(whole)
-        assert read_kernel(resumed) == whole.summary["engine"]["training"].partition(",")[0]
-        assert not verify(whole.folder).differences
-    assert not verify(stored_half.folder).differences  # Its note was written again by the resumed run.
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", ["normalized_windows", *(pytest.param(name, marks=pytest.mark.full) for name in ("Viewing", "Reusing"))]
-)
-def test_a_run_from_before_the_tuned_batch_norm_keeps_its_bits(name, base, tmp_path, monkeypatch):
-    def write_metadata_without_rules(folder, *arguments):
-        write_run_metadata(folder, *arguments)
-        note = json.loads((folder / ".run.json").read_text())
-        del note["kernel_rules"]
-        (folder / ".run.json").write_text(json.dumps(note))
-
-    def force_earlier(function):
-        return lambda *arguments, **options: function(*arguments, **options | {"rules": KERNELS_OF_0_3})
-
-    scenario = base | {"model": {"name": f"{NETS}:{name}"}}
-    with monkeypatch.context() as earlier:
-        for owner in (kernel_selection, convolution):
-            for function in ("trace_module_into_layer_sequence", "find_convolution_speedups"):
-                earlier.setattr(owner, function, force_earlier(getattr(owner, function)))
-        earlier.setattr(convolution, "fold_module", lambda module, _: module)
-        earlier.setattr(outputs, "write_run_metadata", write_metadata_without_rules)
-        whole = fedsim.run(scenario, out=tmp_path / "whole")
-        half = fedsim.run(scenario, out=tmp_path / "half", rounds=2)
-    assert read_result(fedsim.resume(half.folder, rounds=4)) == read_result(whole)
-    assert read_result(fedsim.run(scenario, out=tmp_path / "new")) != read_result(whole)
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
 def test_study_runs_equal_single_runs(base, tmp_path):
     scenario = base | {"model": {"name": "lenet"}, "rounds": 2}
@@ -137,3 +76,14 @@ def test_study_runs_equal_single_runs(base, tmp_path):
         changes = {"seed": summary["seed"], "strategy": {"name": summary["strategy"]}}
         alone = fedsim.run(scenario | changes, out=tmp_path / str(number))
         assert read_result(alone) == (summary["params_sha256"], summary["final"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["chain", *FURTHER])
+def test_a_resumed_run_keeps_its_kernel(case, base, tmp_path):
+    whole = fedsim.run(base | CASES[case], out=tmp_path / "whole")
+    half = fedsim.run(base | CASES[case], out=tmp_path / "half", rounds=2)
+    resumed = fedsim.resume(half.folder, rounds=4)
+    assert read_result(resumed) == read_result(whole)
+    assert read_kernel(resumed) == whole.summary["engine"]["training"].partition(",")[0]
+    assert not verify(half.folder).differences

@@ -176,9 +176,7 @@ def test_evaluation_on_two_hosts_equals_serial(
     assert (hosted["final"], hosted["params_sha256"]) == (serial["final"], serial["params_sha256"])
 
 
-@pytest.mark.parametrize(("earlier", "expected"), [(False, 128), (True, 512)])
-def test_convolutional_networks_are_evaluated_in_small_batches_unless_the_run_is_stored(earlier, expected):
+def test_convolutional_networks_are_evaluated_in_small_batches():
     data = {"dataset": "digits", "clients": 4}
     scenario = read({"name": "a", "rounds": 1, "data": data, "model": {"name": "cnn"}}, {})
-    experiment = build_experiment(replace(scenario, client=replace(scenario.client, earlier_kernels=earlier)))
-    assert experiment.build_host_plan().evaluation_batch == expected
+    assert build_experiment(scenario).build_host_plan().evaluation_batch == 128

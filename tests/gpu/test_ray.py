@@ -76,4 +76,4 @@ def test_auto_records_the_kernel_of_the_gpu_hosts_if_the_main_process_has_no_gpu
     recorded = RunMetadata.read(Path(summary["folder"]))
     assert summary["engine"]["device"] == "cuda"
     assert "native_kernel" not in summary["versions"]
-    assert (recorded.library, recorded.rules.native) == (None, False)
+    assert (recorded.library, recorded.kernel) == (None, "sequential")

@@ -97,9 +97,8 @@ def test_other_state_or_randomness_keeps_the_sequential_kernel(name):
     assert build(lambda: dense(nn.Dropout(), UNBATCHABLE[name]())).kernel_choice.kernel == "sequential"
 
 
-@pytest.mark.parametrize("options", [{"earlier_kernels": True}, {"batch_size": 1 << 20}], ids=["stored run", "large"])
-def test_stored_runs_and_large_steps_keep_the_sequential_kernel(options):
-    assert build(convolutional, **options).kernel_choice.kernel == "sequential"
+def test_large_steps_keep_the_sequential_kernel():
+    assert build(convolutional, batch_size=1 << 20).kernel_choice.kernel == "sequential"
 
 
 @pytest.mark.simulated

@@ -16,7 +16,6 @@ import fedsim
 from fedsim.backends.host import Host
 from fedsim.clients.evaluation_batch_size import choose_batch_size, measure_memory_per_example
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules import shared_frozen_weights
 from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
@@ -181,19 +180,12 @@ def test_tensors_that_do_not_grow_with_the_batch_are_not_counted():
     assert measure_memory_per_example(layer, torch.ones(2, 500)) == 3 * 4 * 500
 
 
-def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_release():
-    scenario = load("s.yaml", ["model.name=./net.py:Wide"])
-    new = build_experiment(scenario)
-    with loading_saved_scenario(old_release=True):
-        old = build_experiment(scenario)
-    assert (new.evaluator.batch_size, new.trainer.kernel_choice.lane_size) == (42, 1)
-    with_vmap = build_experiment(replace(scenario, client=replace(scenario.client, earlier_kernels=True)))
-    assert with_vmap.trainer.kernel_choice.lane_size == 5
-    assert (old.evaluator.batch_size, old.trainer.kernel_choice.lane_size) == (512, 4096)
-    for experiment in (new, old):
-        host = Host(experiment.build_host_plan(), experiment.data, [0])
-        assert host.trainer.kernel_choice == experiment.trainer.kernel_choice
-        assert host.nodes[0]._evaluator().batch_size == experiment.evaluator.batch_size
+def test_a_frozen_backbone_limits_batches_and_lanes():
+    experiment = build_experiment(load("s.yaml", ["model.name=./net.py:Wide"]))
+    assert (experiment.evaluator.batch_size, experiment.trainer.kernel_choice.lane_size) == (42, 1)
+    host = Host(experiment.build_host_plan(), experiment.data, [0])
+    assert host.trainer.kernel_choice == experiment.trainer.kernel_choice
+    assert host.nodes[0]._evaluator().batch_size == experiment.evaluator.batch_size
 
 
 def test_the_batch_size_is_used_and_changes_only_rounding():

@@ -12,7 +12,6 @@ import torch
 import fedsim
 from fedsim.clients.kernels.text import frozen_products, splitting
 from fedsim.clients.training import Trainer
-from fedsim.core.behaviors import Behaviors
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from tests.engine.matrix import full_except
@@ -173,7 +172,7 @@ def test_full_gradients_and_fine_tuning_take_the_path_of_the_run(overrides):
         assert trainer.kernel_choice.text is experiment.trainer.kernel_choice.text
 
 
-def test_a_run_of_release_0_9_keeps_the_padded_batches_and_their_dropout():
+def test_a_lane_of_one_keeps_the_padded_batches_and_their_dropout():
     experiment = build(prepare("gpt2", dropout=True), LORA)
     work = experiment.trainer.work
 
@@ -181,7 +180,7 @@ def test_a_run_of_release_0_9_keeps_the_padded_batches_and_their_dropout():
         trainer = Trainer(experiment.scenario.model, replace(work, **changes), experiment.data, 0)
         return next(iter(trainer.train_lanes(trainer.create_initial_model(), np.arange(2), 1))).deltas.tobytes()
 
-    assert train(rules=Behaviors.of_release("0.9")) == train(lane=1) != train() == train(gradient_checkpointing=True)
+    assert train(lane=1) != train() == train(gradient_checkpointing=True)
 
 
 @pytest.mark.parametrize("data", ["answers", pytest.param("labels", marks=pytest.mark.full)])

@@ -11,12 +11,10 @@ from torch.nn import functional
 from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.tracing.table import UnsupportedError
-from fedsim.clients.kernels.tracing.tracer import trace_table
-from fedsim.core.behaviors import Behaviors
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.plugins.errors import PluginError
-from tests.native.networks import Function, compute_gradient, flatten, open_network
-from tests.native.sequence_networks import draw_sequence_network, swap
+from tests.native.networks import compute_gradient, flatten, open_network
+from tests.native.sequence_networks import draw_sequence_network
 from tests.native.test_layers import assert_tensors_agree
 
 TOKENS = torch.arange(20).reshape(4, 5) % 7
@@ -161,15 +159,6 @@ def test_packing_is_named():
 
     with pytest.raises(UnsupportedError, match="pack_padded_sequence"):
         open_network(Packing(None), TOKENS)
-
-
-@pytest.mark.parametrize(
-    "layer", [nn.Conv1d(4, 2, 3), nn.Linear(5, 2), nn.MaxPool1d(2), swap(), Function(lambda x: x[:, -1])]
-)
-def test_a_stored_run_gets_no_layer_for_sequences(layer):
-    trace_table(nn.Sequential(layer), (4, 5))
-    with pytest.raises(UnsupportedError):
-        trace_table(nn.Sequential(layer), (4, 5), rules=Behaviors.of_release("0.7"))
 
 
 @pytest.mark.parametrize("term", [None, "decay", "velocity", "shift", "start"])

@@ -8,7 +8,6 @@ from torch import nn
 import fedsim
 from fedsim.clients.training import Trainer
 from fedsim.core import FedsimError, LocalTrainingConfig, ScenarioError
-from fedsim.core.behaviors import Behaviors
 from fedsim.data import Partitioned
 from fedsim.engine.run.run import execute_run
 from fedsim.models.embedding_gru import EmbeddingGru
@@ -139,9 +138,9 @@ def test_a_run_says_why_pytorch_trains_a_sequence_model(run, data, caplog):
         run(**settings)
 
 
-@pytest.mark.parametrize(("release", "kernel"), [("0.7", "vmap"), (None, "native")])
-def test_a_stored_run_keeps_its_kernel(release, kernel):
+@pytest.mark.parametrize(("began_on_pytorch", "kernel"), [(True, "vmap"), (False, "native")])
+def test_a_stored_run_keeps_its_kernel(began_on_pytorch, kernel):
     x = np.arange(12).reshape(4, 3) % 4
     data = Partitioned(x, np.arange(4), np.arange(4), np.array([0, 4]), 4, None)
-    work = LocalTrainingConfig(rules=Behaviors.of_release(release))
+    work = LocalTrainingConfig(began_on_pytorch=began_on_pytorch)
     assert Trainer(EmbeddingGru(hidden=4, outputs="last"), work, data, 0).kernel_choice.kernel == kernel

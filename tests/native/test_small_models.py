@@ -17,7 +17,6 @@ from fedsim.clients.node import Node, collect_lanes_to_train_together, finish_tr
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, Task, TrainingAdjustments
 from fedsim.core.aggregation_requests import ClientBatchVectors, LinearSum, SquaredNorms
-from fedsim.core.behaviors import Behaviors
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
@@ -53,9 +52,9 @@ def test_auto_takes_the_library_unless_a_step_needs_python(sections, kernel, sce
     assert build_experiment(from_dict(scenario | SMALL | sections)).trainer.kernel_choice.kernel == kernel
 
 
-def test_a_run_of_an_earlier_release_keeps_its_kernel(scenario):
+def test_a_run_that_began_on_pytorch_keeps_its_kernel(scenario):
     new = from_dict(scenario | SMALL)
-    old = replace(new, client=replace(new.client, rules=Behaviors.of_release("0.8")))
+    old = replace(new, client=replace(new.client, began_on_pytorch=True))
     assert build_experiment(old).trainer.kernel_choice.kernel == "stack"
 
 

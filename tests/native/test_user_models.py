@@ -11,7 +11,6 @@ from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.native.statistics import Statistics
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.core.errors import ClientError
 from tests.clients.fakes import ragged
 from tests.clients.test_own_modules import Written
@@ -20,16 +19,14 @@ from tests.native.test_runs import assert_runs_agree, read_kernel, read_model
 
 pytestmark = pytest.mark.slow
 
-RELEASE_0_5 = Behaviors.of_release("0.5")
-
 
 def model(name, **options):
     return {"model": {"name": f"tests.native.user_models:{name}", **options}}
 
 
-def create_trainer(make, rules=CURRENT, shape=user_models.SHAPE, **work):
+def create_trainer(make, shape=user_models.SHAPE, **work):
     config = Written(make=lambda _, classes: make(classes))
-    return Trainer(config, LocalTrainingConfig(rules=rules, **work), ragged(shape), 0)
+    return Trainer(config, LocalTrainingConfig(**work), ragged(shape), 0)
 
 
 @pytest.mark.parametrize("name", ["ShapeTests", "PausedStatistics", "Contrastive", "with_batch_statistics"])
@@ -61,14 +58,10 @@ def test_a_batch_of_one_without_running_statistics_fails_in_one_line(kernel, run
     assert "\n" not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("make", "sizes"), [(user_models.with_batch_statistics, [2048, 512, 128]), (user_models.Centered, [128, 512, 128])]
-)
-def test_batch_statistics_get_one_evaluation_batch_size_and_a_warning(make, sizes, caplog):
+@pytest.mark.parametrize("make", [user_models.with_batch_statistics, user_models.Centered])
+def test_batch_statistics_get_one_evaluation_batch_size_and_a_warning(make, caplog):
     config, data = Written(make=lambda _, classes: make(classes)), ragged(user_models.SHAPE)
     kernels = "native", "sequential", "tuned_sequential"
-    assert [Evaluator(config, data, kernel=kernel, rules=RELEASE_0_5).batch_size for kernel in kernels] == sizes
-    assert not caplog.text
     assert {Evaluator(config, data, kernel=kernel).batch_size for kernel in kernels} == {512}
     assert "evaluate.batch_size" in caplog.text
 
@@ -95,7 +88,6 @@ def test_the_check_finds_wrong_buffers_and_a_wrong_evaluation(fault, monkeypatch
         monkeypatch.setattr(NativeForward, "__call__", lambda forward, x: 1.01 * predict(forward, x))
     with pytest.raises(ScenarioError, match="1.running_mean" if fault == "buffers" else "evaluate the model"):
         create_trainer(normalized, kernel="native")
-    assert create_trainer(normalized, RELEASE_0_5).kernel_choice.kernel == "native"
 
 
 @pytest.mark.parametrize("kernel", ["native", "torch"])
@@ -140,21 +132,6 @@ def test_a_factory_with_kwargs_takes_any_option(run):
     assert fedsim.resume(result.folder, rounds=2).status == "completed"
 
 
-@pytest.mark.parametrize(
-    ("make", "old", "new"),
-    [
-        (user_models.ShapeTests, "tuned_sequential", "native"),
-        (user_models.named_tuple, "tuned_sequential", "native"),
-    ],
-)
-def test_a_stored_run_keeps_its_kernel(make, old, new):
-    assert create_trainer(make, RELEASE_0_5).kernel_choice.kernel == old
-    assert create_trainer(make).kernel_choice.kernel == new
-
-
-def test_a_stored_native_run_keeps_its_evaluation_in_pytorch():
-    config, data = Written(make=lambda _, classes: user_models.TestsInEvaluation(classes)), ragged(user_models.SHAPE)
-    assert create_trainer(user_models.TestsInEvaluation, RELEASE_0_5).kernel_choice.kernel == "native"
-    old, new = (Evaluator(config, data, kernel="native", rules=rules) for rules in (RELEASE_0_5, CURRENT))
-    assert isinstance(new._forward, NativeForward)
-    assert not isinstance(old._forward, NativeForward)
+def test_the_library_evaluates_a_model_that_tests_shapes_in_evaluation():
+    config = Written(make=lambda _, classes: user_models.TestsInEvaluation(classes))
+    assert isinstance(Evaluator(config, ragged(user_models.SHAPE), kernel="native")._forward, NativeForward)

@@ -8,11 +8,9 @@ from hypothesis import strategies as st
 
 import fedsim
 from fedsim.clients.kernels.lanes import batching, stacked_mlp
-from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
 from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.behaviors import Behaviors
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
 from tests.clients.fakes import ragged
@@ -172,7 +170,6 @@ def test_only_lanes_whose_products_would_change_stay_separate(owner, name, momen
         ({}, True, [3]),
         ({}, False, [1, 2]),
         ({"momentum": 0.5}, True, [1, 2]),
-        ({"rules": Behaviors.of_release("0.5")}, True, [1, 2]),
     ],
 )
 def test_rates_share_a_batch_only_if_that_keeps_the_bits(work, is_exact, expected, batches, monkeypatch):
@@ -187,11 +184,3 @@ def test_rates_share_a_batch_only_if_that_keeps_the_bits(work, is_exact, expecte
     data, cohorts = ragged((8,), np.full(4, 16)), [[0, 1], [0, 1], [2, 3]]
     assert_as_alone(build_lanes_with_rates([0.3, 0.1, 0.3], cohorts, data, Mlp(hidden=(16,)), local_steps=2, **work))
     assert sorted(batches) == expected
-
-
-def test_a_stored_run_still_joins_its_own_lanes_but_no_others(batches, monkeypatch):
-    spoil(monkeypatch, torch, "bmm")
-    work, data = LocalTrainingConfig(local_steps=2, rules=Behaviors.of_release("0.5")), ragged((8,), np.full(3, 2))
-    runs = [build_lanes(Trainer(Mlp(hidden=(16,)), work, data, seed), [[0], [1], [2]]) for seed in (1, 2)]
-    assert len([*MultiLaneTrainer().train([*runs[0], *runs[1]]).iterate_lanes(range(6))]) == 6
-    assert batches == [3, 3]

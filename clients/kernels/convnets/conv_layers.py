@@ -238,11 +238,10 @@ class WinogradConvolution:
     """A 3x3 convolution computed with Winograd's algorithm, which is faster for layers with many channels."""
 
     weight: int
-    skips_small_batches: bool = False
 
     def __call__(self, x: Tensor, state: ForwardBackwardState) -> tuple[Tensor, BackwardFunction]:
         """Convolve images with Winograd's algorithm. Return the output and a function that runs the backward pass."""
-        if self.skips_small_batches and winograd.is_small_batch(x):
+        if winograd.is_small_batch(x):
             return self._convolve_directly(x.contiguous(), state)
         x = to_channels_last(x)
         weight = state.weights[self.weight]

@@ -38,7 +38,6 @@ from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
 from fedsim.clients.kernels.tracing import chains
 from fedsim.clients.kernels.tracing import table as ops
 from fedsim.clients.kernels.tracing.spellings import AVERAGE_POOLS, MAX_POOLS, read_pool_options
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
@@ -96,7 +95,7 @@ class TracedLayerSequence:
 
 
 def trace_module_into_layer_sequence(
-    module: nn.Module, input_shape: tuple[int, ...], *, rules: Behaviors = CURRENT, evaluation: bool = False
+    module: nn.Module, input_shape: tuple[int, ...], *, evaluation: bool = False
 ) -> TracedLayerSequence | None:
     """Convert a convolutional network to a sequence of fedsim's faster layers. Return None if that is impossible.
 
@@ -108,25 +107,24 @@ def trace_module_into_layer_sequence(
     if not is_candidate or may_module_crash_in_channels_last(module):
         return None
     index = {id(weight): k for k, weight in enumerate(weights)}
-    spellings = chains.CONVOLUTION if rules.extended_convnets else chains.CONVOLUTION_OF_0_3
     layers: list[Layer] = []
     images = {}
     try:
-        table = chains.trace_chain(module, input_shape, spellings)
+        table = chains.trace_chain(module, input_shape, chains.CONVOLUTION)
         for depth, layer in enumerate(table.layers):
-            layers += _lower(layer, table.get_shape(depth), index, rules)
+            layers += _lower(layer, table.get_shape(depth), index)
             if isinstance(layer.operation, ops.Convolution):
                 images[index[id(layer.operation.weight)]] = table.get_shape(depth)
     except ops.UnsupportedError:
         return None
     folded = fold_norms(layers, len(weights)) if evaluation else ()
-    tuned, first_trainable = reorder_layers_for_speed(layers, images, weights, rules=rules, evaluation=evaluation)
+    tuned, first_trainable = reorder_layers_for_speed(layers, images, weights, evaluation=evaluation)
     largest = max(prod(input_shape), *(prod(layer.shape) for layer in table.layers))
     chain = TracedLayerSequence(tuned, first_trainable, folded, largest)
     return chain if _reproduces_module(chain, module, input_shape) else None
 
 
-def _lower(layer: ops.Layer, input_shape: ops.Shape, index: Mapping[int, int], rules: Behaviors) -> Iterator[Layer]:
+def _lower(layer: ops.Layer, input_shape: ops.Shape, index: Mapping[int, int]) -> Iterator[Layer]:
     """Yield the hand-written form of a layer. `index` numbers the parameters by their id."""
     call = layer.call
     if call is None:  # The call of a mean includes its reshape.
@@ -156,7 +154,7 @@ def _lower(layer: ops.Layer, input_shape: ops.Shape, index: Mapping[int, int], r
             yield AutogradLayer(call, elementwise=True, increasing=op.name in ("tanh", "sigmoid"))
         case ops.Pool(kind, (2, 2), (2, 2), (0, 0)) if call.spelling in (*MAX_POOLS, *AVERAGE_POOLS):
             *_, ceil_mode, _, _ = read_pool_options(call)
-            is_even = rules.extended_convnets and winograd.has_even_height_and_width(input_shape)
+            is_even = winograd.has_even_height_and_width(input_shape)
             yield Pool2x2(mean=kind == "average") if is_even or not ceil_mode else AutogradLayer(call)
         case _:
             yield AutogradLayer(call, elementwise=isinstance(op, ops.Other) and op.elementwise)

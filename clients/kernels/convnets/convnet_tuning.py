@@ -25,7 +25,6 @@ from fedsim.clients.kernels.convnets.conv_layers import (
 )
 from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
 from fedsim.clients.kernels.convnets.strip_convolution import StripConvolution
-from fedsim.core.behaviors import Behaviors
 
 BATCHABLE_LAYERS = (
     StripConvolution,
@@ -71,7 +70,6 @@ def reorder_layers_for_speed(
     images: dict[int, tuple[int, ...]],
     weights: Sequence[Tensor],
     *,
-    rules: Behaviors,
     evaluation: bool,
 ) -> tuple[tuple[Layer, ...], int]:
     """Run max pooling as early as possible, and choose the fastest code for each convolution.
@@ -94,14 +92,12 @@ def reorder_layers_for_speed(
         if isinstance(layer := layers[depth], Convolution) and layer.has_no_stride_dilation_or_groups:
             rest = layers[depth + 1 :]
             weight = weights[layer.weight]
-            if rules.special_convolutions and _are_strips_faster(layer, rest, weight, evaluation=evaluation):
+            if _are_strips_faster(layer, rest, weight, evaluation=evaluation):
                 layers[depth:] = [StripConvolution(layer), *rest[1:]]
                 continue
-            layer = replace(
-                layer, pads_sides=rules.special_convolutions and layer.padding[1] >= 2 and weight.shape[1] >= 16
-            )
+            layer = replace(layer, pads_sides=layer.padding[1] >= 2 and weight.shape[1] >= 16)
             layers[depth:] = _choose_fastest_convolution(
-                layer, rest, images[layer.weight], weight, rules=rules, evaluation=evaluation
+                layer, rest, images[layer.weight], weight, evaluation=evaluation
             )
     return tuple(layers), first
 
@@ -139,22 +135,20 @@ def _choose_fastest_convolution(
     image: tuple[int, ...],
     weight: Tensor,
     *,
-    rules: Behaviors,
     evaluation: bool,
 ) -> list[Layer]:
     """Return the fastest form of a convolution, followed by the layers `rest`. It may absorb their pooling."""
     if winograd.is_winograd_faster(
         weight.shape, layer.stride, layer.padding, layer.dilation, 1
     ) and winograd.has_even_height_and_width(image):
-        return [WinogradConvolution(layer.weight, skips_small_batches=rules.special_convolutions), *rest]
+        return [WinogradConvolution(layer.weight), *rest]
     between = next((depth for depth, other in enumerate(rest) if not _is_elementwise_layer(other)), None)
     if between is None or not isinstance(pool := rest[between], Pool2x2):
         return [layer, *rest]
     filters, channels, height, width = weight.shape
     # The window form has 1.4 times the operations for 5x5 filters, and 1.8 times for 3x3. It wins where PyTorch's own
     # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
-    forward_only = evaluation and rules.tuned_evaluation
-    if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first or forward_only else 200):
+    if min(height, width) >= 5 and channels * filters <= (12 if layer.is_first or evaluation else 200):
         windows = WindowConvolution(layer, image, weight.shape)
         return [windows, *rest[:between], PoolingAfterWindowConvolution(pool.mean), *rest[between + 1 :]]
     if between == 0 and not pool.mean:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -35,7 +35,6 @@ from fedsim.clients.kernels.data_loading import LocalStepMinibatches
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.restore_after_forward import restoring_module_tensors
 from fedsim.system.memory_limit import is_allocation_error
@@ -179,13 +178,11 @@ class ConvolutionSpeedups:
     """The speedups for a convolutional network on a CPU: the channels-last format and Winograd's algorithm.
 
     With `adapts_calls`, the module accepts channels-last images only through `ChannelsLastAdapter`.
-    `skips_small_batches` is the option of `WinogradMode`.
     """
 
     channels_last: bool
     winograd: bool
     adapts_calls: bool = False
-    skips_small_batches: bool = field(default=False, compare=False)
 
     def describe(self) -> str:
         """Return a log text that names the enabled convolution speedups, such as channels-last, if there are any."""
@@ -206,7 +203,7 @@ class ConvolutionSpeedups:
 
     def winograd_context(self) -> AbstractContextManager[object]:
         """Return a context manager in which wide convolutions use Winograd's algorithm, if that speedup is enabled."""
-        return winograd.WinogradMode(skips_small_batches=self.skips_small_batches) if self.winograd else nullcontext()
+        return winograd.WinogradMode(skips_small_batches=self.channels_last) if self.winograd else nullcontext()
 
 
 class OptimizedConvSequentialKernel(SequentialKernel):
@@ -225,19 +222,15 @@ class OptimizedConvSequentialKernel(SequentialKernel):
             return super()._compute_gradients(self._tuning.convert_memory_format(x), y, share)
 
 
-def find_convolution_speedups(
-    module: nn.Module, input_shape: tuple[int, ...], *, rules: Behaviors = CURRENT
-) -> ConvolutionSpeedups:
+def find_convolution_speedups(module: nn.Module, input_shape: tuple[int, ...]) -> ConvolutionSpeedups:
     """Return whether a module can use the channels-last format and Winograd's algorithm in its current mode."""
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
     plain = ConvolutionSpeedups(channels_last=False, winograd=winograd.has_winograd_layer(module))
     if gains and not may_module_crash_in_channels_last(module):
-        for adapts_calls in (False, True) if rules.extended_convnets else (False,):
-            tuning = replace(
-                plain, channels_last=True, adapts_calls=adapts_calls, skips_small_batches=rules.special_convolutions
-            )
+        for adapts_calls in (False, True):
+            tuning = replace(plain, channels_last=True, adapts_calls=adapts_calls)
             if _accepts_channels_last(module, input_shape, tuning):
                 return tuning
     return plain
@@ -266,7 +259,7 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...], tuni
 
 
 def choose_evaluation_forward_fn(
-    module: nn.Module, kernel: str, input_shape: tuple[int, ...], *, rules: Behaviors = CURRENT
+    module: nn.Module, kernel: str, input_shape: tuple[int, ...]
 ) -> Callable[[Tensor], Tensor]:
     """Return the function that computes a module's output during evaluation, with the same speedups as in training.
 
@@ -275,11 +268,11 @@ def choose_evaluation_forward_fn(
     """
     chain = None
     if kernel == ConvolutionKernel.name:
-        chain = trace_module_into_layer_sequence(module, input_shape, rules=rules, evaluation=True)
+        chain = trace_module_into_layer_sequence(module, input_shape, evaluation=True)
     # Dropout that stays on in eval mode draws a mask for the whole batch.
     if chain is not None and not chain.has_dropout:
         factor = _EVALUATION_PASS_ENTRIES // (EVALUATION_PASS_SIZE * chain.largest_output)
-        pass_size = EVALUATION_PASS_SIZE * (min(max(factor, 1), 4) if rules.tuned_evaluation else 1)
+        pass_size = EVALUATION_PASS_SIZE * min(max(factor, 1), 4)
 
         def run_chain(x: Tensor) -> Tensor:
             state = chain.prepare_evaluation(module)
@@ -290,8 +283,8 @@ def choose_evaluation_forward_fn(
 
         return run_chain
     if kernel == OptimizedConvSequentialKernel.name:
-        tuning = find_convolution_speedups(module, input_shape, rules=rules)
-        forward = fold_module(module, input_shape) if rules.tuned_evaluation else module
+        tuning = find_convolution_speedups(module, input_shape)
+        forward = fold_module(module, input_shape)
 
         def run_tuned(x: Tensor) -> Tensor:
             with tuning.winograd_context(), tuning.memory_format_context():

@@ -72,7 +72,7 @@ def fold_module(module: nn.Module, input_shape: tuple[int, ...]) -> Callable[[Te
     x = torch.rand((2, *input_shape), generator=torch.Generator().manual_seed(0))
     with torch.no_grad(), random_generators.restoring_generators(), restoring_module_tensors(module):
         try:
-            folded = FoldedModule(module, record_graph(module, fills_defaults=False))
+            folded = FoldedModule(module, record_graph(module))
             if not folded.norms:
                 return module
             expected = module(x.clone())

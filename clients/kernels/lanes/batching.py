@@ -437,8 +437,7 @@ def _get_shared_settings(sampled: _LaneWithMinibatches) -> Hashable:
     """Return the step settings that all lanes of a batch must share."""
     kernel = sampled.kernel
     settings = sampled.settings
-    is_checked = kernel.device.type == "cpu" and kernel.work.rules.checks_joined_lanes
-    if is_checked and settings.is_plain_sgd and settings.is_same_each_step:
+    if kernel.device.type == "cpu" and settings.is_plain_sgd and settings.is_same_each_step:
         return kernel.minibatch_sampling_settings, settings.decay
     return settings
 
@@ -466,10 +465,7 @@ def _split_if_inexact(group: list[_LaneWithMinibatches]) -> list[list[_LaneWithM
     kernel = group[0].kernel
     if len(group) == 1 or kernel.device.type != "cpu" or _keeps_bits(group[0], mixes_rates=False):
         return [group]
-    if kernel.work.rules.checks_joined_lanes:
-        return [[sampled] for sampled in group]
-    # A stored run keeps the rounding that it had alone, where its own lanes were joined.
-    return [[*own] for _, own in groupby(group, lambda sampled: sampled.kernel)]
+    return [[sampled] for sampled in group]
 
 
 def _pack_lanes_up_to_max_clients(group: Sequence[_LaneWithMinibatches]) -> list[list[_LaneWithMinibatches]]:
@@ -544,7 +540,7 @@ def _train_lanes_as_one_batch(
     stepper = None
     # Only a CPU has the softmax remainders that this loss reproduces. Its gradient has other strides than the plain
     # loss's, which changes the rounding of a lone client.
-    if lead.device.type == "cpu" and (len(part) > 1 or not lead.work.rules.checks_joined_lanes):
+    if lead.device.type == "cpu" and len(part) > 1:
         sorted_lanes = lanes if order is None else lanes[order]
         rates = np.array([sampled.settings.rate for sampled in part])[sorted_lanes].tolist()
         stepper = build_joined_stepper(lead.layout, sorted_lanes, rates)

@@ -42,7 +42,7 @@ def choose_stateful_lanes(
 
     (x, y) is a trial batch on the GPU. The module is unchanged afterward.
     """
-    if not work.rules.stateful_lanes or work.lane == 1 or work.memory_saving_option is not None:
+    if work.lane == 1 or work.memory_saving_option is not None:
         return choice
     with random_generators.restoring_generators(x.device), restoring_module_tensors(module), without_tf32(x):
         lane_size = _choose_lane_size(config, work, module, x) if work.lane == "auto" else work.lane

@@ -12,7 +12,6 @@ from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.kernels.native.plan import lower_module
 from fedsim.clients.kernels.tracing.table import Shape, Table
-from fedsim.core.behaviors import Behaviors
 from fedsim.models.modules.building import list_trainable_parameters
 
 
@@ -26,8 +25,8 @@ class NativeForward:
     UnsupportedError : the library cannot run the module in its current mode.
     """
 
-    def __init__(self, module: nn.Module, input_shape: Shape, rules: Behaviors, table: Table | None = None) -> None:
-        program = lower_module(module, input_shape, rules=rules, table=table)
+    def __init__(self, module: nn.Module, input_shape: Shape, table: Table | None = None) -> None:
+        program = lower_module(module, input_shape, table=table)
         self._network = Network(program, for_training=False)
         self.num_outputs = prod(program.output_shape)
         self._weights = program.allocate_vector()

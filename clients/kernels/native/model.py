@@ -38,7 +38,7 @@ class HookedNetworks:
         self._runner = runner
         self._tables = {True: plan.program.table}
         with suppress(UnsupportedError), evaluation_mode([runner.module]):
-            self._tables[False] = trace_table(runner.module, plan.program.table.input_shape, rules=runner.work.rules)
+            self._tables[False] = trace_table(runner.module, plan.program.table.input_shape)
         self._passes: dict[tuple[frozenset[str | None], bool], Passes | None] = {}
 
     def get_passes(self, feature_layers: frozenset[str | None], *, training: bool) -> Passes | None:

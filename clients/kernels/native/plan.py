@@ -10,7 +10,6 @@ from fedsim.clients.kernels.native.lowering import Program, lower
 from fedsim.clients.kernels.native.statistics import Statistics
 from fedsim.clients.kernels.tracing.table import Shape, Table
 from fedsim.clients.kernels.tracing.tracer import trace_table
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.models.modules.building import list_trainable_parameters
 
 
@@ -24,14 +23,9 @@ class NativePlan:
 
 
 def lower_module(
-    module: nn.Module,
-    input_shape: Shape,
-    *,
-    needs_two_examples: bool = False,
-    rules: Behaviors = CURRENT,
-    table: Table | None = None,
+    module: nn.Module, input_shape: Shape, *, needs_two_examples: bool = False, table: Table | None = None
 ) -> Program:
     """Return the program of a module in its current mode, or raise UnsupportedError. A known `table` saves tracing."""
-    table = table or trace_table(module, input_shape, rules=rules)
+    table = table or trace_table(module, input_shape)
     weights = list_trainable_parameters(module)
     return lower(table, weights, Statistics(module, table), needs_two_examples=needs_two_examples)

@@ -12,7 +12,6 @@ from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.tracing.table import LogSoftmax, Shape, Table, UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import count_tokens
 from fedsim.core import LocalTrainingConfig, ScenarioError
-from fedsim.core.behaviors import Behaviors
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.recurrent import GruModule
@@ -32,12 +31,12 @@ def prefers_native(work: LocalTrainingConfig, module: nn.Module, *, to_lanes: bo
     """Whether to try the library, even if Python then runs in each step of each client."""
     if work.kernel != "auto":
         return work.kernel == "native"
-    return work.rules.native and work.lane == "auto" and not (to_lanes and is_small(module, work.rules))
+    return not work.began_on_pytorch and work.lane == "auto" and not (to_lanes and is_small(module))
 
 
-def is_small(module: nn.Module, rules: Behaviors) -> bool:
+def is_small(module: nn.Module) -> bool:
     """Whether PyTorch's lanes, which run Python once for many clients, are faster if a step needs any."""
-    if rules.native_sequences and any(isinstance(part, nn.RNNBase | GruModule) for part in module.modules()):
+    if any(isinstance(part, nn.RNNBase | GruModule) for part in module.modules()):
         return False
     weights = list_trainable_parameters(module)
     return sum(map(Tensor.numel, weights)) < MIN_PARAMETERS and all(weight.ndim < 4 for weight in weights)
@@ -46,7 +45,7 @@ def is_small(module: nn.Module, rules: Behaviors) -> bool:
 def may_skip_python(work: LocalTrainingConfig, loss: Loss) -> bool:
     """Whether `auto` tries the library for a small model, because the settings need no Python in a step."""
     is_open = work.kernel == work.lane == "auto" and work.lane_bytes is None
-    if not (is_open and work.rules.native and work.rules.native_small_models and work.has_plain_steps):
+    if not is_open or work.began_on_pytorch or not work.has_plain_steps:
         return False
     is_sgd = OptimizerStepSettings.from_config(work).is_heavy_ball
     return is_sgd and work.batch_size <= PASS_EXAMPLES and (loss.is_custom or loss in _OWN_LOSSES.values())
@@ -69,11 +68,10 @@ def plan_training(
         raise UnsupportedError(f"it trains one client at a time, and client.lane is {work.lane}")
     trained = [name for name, weight in module.named_parameters() if weight.requires_grad]
     embeddings = {id(part.weight) for part in module.modules() if isinstance(part, nn.Embedding)}
-    may_be_frozen = embeddings if work.rules.native_sequences else set()
-    named = [(name, weight) for name, weight in module.named_parameters() if id(weight) not in may_be_frozen]
+    named = [(name, weight) for name, weight in module.named_parameters() if id(weight) not in embeddings]
     if frozen := [name for name, weight in named if not weight.requires_grad]:
         raise UnsupportedError(f"the parameter {frozen[0]} is frozen")
-    program = lower_module(module, shape, needs_two_examples=needs_two_examples, rules=work.rules, table=table)
+    program = lower_module(module, shape, needs_two_examples=needs_two_examples, table=table)
     if unused := [name for index, name in enumerate(trained) if index not in program.used_parameters]:
         raise UnsupportedError(f"the forward pass does not use the parameter {unused[0]}")
     is_own = loss == _OWN_LOSSES[program.class_axis]
@@ -89,10 +87,8 @@ def plan_training(
     return plan
 
 
-def check_input_type(work: LocalTrainingConfig, module: nn.Module, *, tokens: bool) -> None:
+def check_input_type(module: nn.Module, *, tokens: bool) -> None:
     """Raise UnsupportedError unless the inputs are floats, or tokens for an embedding."""
-    if tokens and not work.rules.native_sequences:
-        raise UnsupportedError("the library took no tokens when the run began")
     if tokens and not count_tokens(module):
         raise UnsupportedError("integer inputs need an nn.Embedding")
     if count_tokens(module) and not tokens:

@@ -101,10 +101,7 @@ class LaneInputs:
         self.loss_hooks = find_hook_methods(adjustments.step_hooks, "adjust_loss")
         self.gradient_hooks = find_hook_methods(adjustments.step_hooks, "adjust_gradient")
         self.changes_gradients = bool(self.loss_hooks or self.gradient_hooks)
-        may_skip = runner.work.rules.chunks_dp_sgd or not self.loss_hooks
-        self.replaces_gradient = bool(
-            may_skip and self.gradient_hooks and self.gradient_hooks[0].hook.replaces_gradient
-        )
+        self.replaces_gradient = bool(self.gradient_hooks and self.gradient_hooks[0].hook.replaces_gradient)
         """Whether the batch's gradient is skipped. Per-example gradients take its place, for one client at a time."""
         methods = self.batch_hooks + self.loss_hooks + self.gradient_hooks
         self.runs_user_code = runner.is_custom or not all(method.is_built_in for method in methods)

@@ -201,10 +201,6 @@ class Step:
         # A check waits for a GPU. If a built-in hook diverges, the check of the update reports it.
         return not all(method.is_built_in for method in methods)
 
-    @property
-    def _uses_chunks(self) -> bool:
-        return self.lane.runner.work.rules.chunks_dp_sgd
-
     def _zero_fixed_entries(self, gradient: Tensor) -> Tensor:
         fixed = self.lane.fixed_entries
         return gradient if fixed is None else gradient.masked_fill(self._take_row(fixed), 0.0)
@@ -437,13 +433,11 @@ class Step:
                 losses.append(chunk_losses)
                 del rows
         # Buffers follow the data only in a pass over the whole batch, which then also gives the loss.
-        if self._uses_chunks and not runner.layout.buffers.num_writable_elements:
+        if not runner.layout.buffers.num_writable_elements:
             self.losses.append((torch.cat(losses) * self._compute_example_shares()).sum())
         return total
 
     def _split_batch(self, layers: list[Layer]) -> list[Step]:
-        if not self._uses_chunks:
-            return [self]
         parts = split_into_chunks(len(self.x), layers, self.lane.runner.layout.size, self.x.device)
         return [self._select(part) for part in parts]
 
@@ -455,7 +449,7 @@ class Step:
             model = FunctionalModel(runner.module, runner.recorder, runner.layout, self.params, is_vmapped=True)
             result = self.lane.try_vmap("examples", partial(self._differentiate_example, model), self.x, self.y)
         # Only the loop can name the hook that has returned NaN.
-        must_be_finite = self._checks_values(*self.lane.loss_hooks) or not self._uses_chunks
+        must_be_finite = self._checks_values(*self.lane.loss_hooks)
         if result is None or (must_be_finite and not is_finite(result[1])):
             step = self.copy_with(reports={})
             pairs = [step._select(slice(k, k + 1))._differentiate(alone) for k in range(len(self.x))]
@@ -513,7 +507,7 @@ class Step:
     def draw_normal(self, size: int, purpose: str = "") -> Tensor:
         generator = self.generator(purpose)
         device = self.x.device
-        if device.type == "cpu" or not self._uses_chunks:
+        if device.type == "cpu":
             return as_readonly_tensor(generator.standard_normal(size, np.float32), device)
         seeded = torch.Generator(device).manual_seed(int(generator.integers(2**63)))
         return torch.randn(size, generator=seeded, dtype=torch.float32, device=device)

@@ -44,7 +44,7 @@ def plan_text(
     config: Model, work: LocalTrainingConfig, module: nn.Module, data: ClientData, loss: Loss
 ) -> TextPlan | None:
     """Return the plan of a pretrained text model, or None for other models and for runs that began without plans."""
-    if not isinstance(config, HuggingFace) or config.head == "image_classification" or not work.rules.skips_padding:
+    if not isinstance(config, HuggingFace) or config.head == "image_classification":
         return None
     if work.text_plan is not None:
         return work.text_plan

@@ -45,19 +45,16 @@ def list_leaves(arguments: Any) -> list[Any]:
 class TableBuilder(fx.Interpreter):
     """Takes the nodes of a graph one after the other in `run_node`, with the input `x`.
 
-    `only` limits the spellings. Unless the builder `is_extended`, it refuses the outputs that release 0.5 refused.
+    `only` limits the spellings. The output must then be the logits alone, or a dict that holds nothing else.
     """
 
     spellings: Set[object] = READERS.keys()
 
-    def __init__(
-        self, module: nn.Module, x: Tensor, only: Set[object] | None = None, *, is_extended: bool = True
-    ) -> None:
+    def __init__(self, module: nn.Module, x: Tensor, only: Set[object] | None = None) -> None:
         super().__init__(module, garbage_collect_values=False, graph=fx.Graph())
         self.args_iter = iter([x.clone()])
         self._input_shape = tuple(x.shape[1:])
         self._output = 0
-        self._is_extended = is_extended
         self._drops_unused = False
         self._layers: list[Layer] = []
         self._only = only
@@ -101,7 +98,7 @@ class TableBuilder(fx.Interpreter):
                 self._check_spelling(Idiom.ATTRIBUTE)
             elif not self._values:
                 self._values[id(result)] = 0, torch_private.get_version(result)
-        elif isinstance(n.target, type) and self._is_extended:
+        elif isinstance(n.target, type) and self._only is None:
             # A named tuple or a dataclass of outputs.
             result = super().run_node(n)
         elif _computes_size(n, args, kwargs):
@@ -146,7 +143,7 @@ class TableBuilder(fx.Interpreter):
         if self.batch_axes.get(id(logits)):
             raise UnsupportedError("the first axis of the output is not the batch")
         self._output = last
-        self._drops_unused = self._is_extended and logits is not output
+        self._drops_unused = self._only is None and logits is not output
         return logits
 
     def _run_size(self, node: fx.Node, args: Any, kwargs: Any) -> Any:

@@ -1,8 +1,4 @@
-"""The tables that the PyTorch kernels accept: chains, in which each layer reads only the one before.
-
-A stored run must get the kernel that it began with. So each kernel keeps the spellings that it knew when it was
-released, however many the tracer learns. Never add to these sets.
-"""
+"""The tables that the PyTorch kernels accept: chains, in which each layer reads only the one before."""
 
 from __future__ import annotations
 
@@ -30,7 +26,7 @@ _ACTIVATIONS = (
 _NOT_IN_DENSE = torch.relu_, "relu_", "contiguous", "float", operator.mul, operator.imul
 STACK = _COMMON | {*_NOT_IN_DENSE, operator.getitem, len, Idiom.DICT_OUTPUT}
 DENSE = _COMMON | {*_ACTIVATIONS, nn.LayerNorm}
-CONVOLUTION_OF_0_3 = _COMMON | {
+CONVOLUTION = _COMMON | {
     *_ACTIVATIONS,
     *_NOT_IN_DENSE,
     *(nn.Conv2d, nn.Unflatten, "unsqueeze", store_channels_last, Idiom.SIZE_ARITHMETIC),
@@ -41,8 +37,6 @@ CONVOLUTION_OF_0_3 = _COMMON | {
     *(nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, functional.adaptive_avg_pool2d, functional.adaptive_max_pool2d),
     *(nn.Softmax, functional.softmax, torch.softmax, "softmax"),
     *(nn.Dropout, functional.dropout, nn.Dropout2d, functional.dropout2d),
-}
-CONVOLUTION = CONVOLUTION_OF_0_3 | {
     *(nn.BatchNorm1d, nn.BatchNorm2d, functional.batch_norm, functional.conv2d, functional.linear),
     *(torch.mean, "mean", Idiom.ATTRIBUTE, Idiom.LEN),
 }

@@ -21,7 +21,7 @@ from fedsim.models.modules.recurrent import read_last_token, run_gru
 from fedsim.models.modules.trial_run import TRIAL_SEED
 
 
-def record_graph(module: nn.Module, *, fills_defaults: bool, builder: TableBuilder | None = None) -> fx.Graph:
+def record_graph(module: nn.Module, builder: SequenceBuilder | None = None) -> fx.Graph:
     """Return the graph of a forward pass, or raise an error. This seeds the global generators.
 
     `builder` computes one node after the other on a trial batch. With it, `forward` sees its tensors' shapes. A node's
@@ -33,8 +33,8 @@ def record_graph(module: nn.Module, *, fills_defaults: bool, builder: TableBuild
     """
     _refuse_hooks(module)
     random_generators.seed_global_generators(TRIAL_SEED)
-    tracer = _Tracer(fills_defaults=fills_defaults) if builder is None else _ShapedTracer(builder)
-    with _RefuseRealTensors(module.buffers(), allows_type=isinstance(builder, SequenceBuilder)):
+    tracer = _Tracer() if builder is None else _ShapedTracer(builder)
+    with _RefuseRealTensors(module.buffers(), allows_type=builder is not None):
         graph = trace(module, records_len=True, tracer=tracer)
     # The graph would hold the outcome of a draw as a constant.
     if random_generators.has_used_randomness_since_seeding(TRIAL_SEED):
@@ -85,10 +85,6 @@ class _RefuseRealTensors(TorchFunctionMode):
 
 
 class _Tracer(SingleThreadTracer):
-    def __init__(self, *, fills_defaults: bool) -> None:
-        super().__init__()
-        self._fills_defaults = fills_defaults
-
     def proxy(self, node: fx.Node) -> fx.Proxy:
         return Proxy(node, self)
 
@@ -96,11 +92,6 @@ class _Tracer(SingleThreadTracer):
         node = super().create_node(*args, **kwargs)
         node.meta["place"] = locate()
         return node
-
-    def create_args_for_root(self, root_fn: Any, is_module: bool, concrete_args: Any = None) -> Any:
-        if self._fills_defaults:
-            return root_fn, [self.root, self.create_proxy("placeholder", "x", (), {})]
-        return super().create_args_for_root(root_fn, is_module, concrete_args)
 
     def call_module(
         self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -122,7 +113,7 @@ class _ShapedTracer(_Tracer):
     """Runs the graph so far whenever `forward` asks for a shape."""
 
     def __init__(self, builder: TableBuilder) -> None:
-        super().__init__(fills_defaults=True)
+        super().__init__()
         self._autowrap_function_ids |= {id(read_last_token), id(run_gru)}
         self._builder = builder
         self._results: dict[fx.Node, Any] = {}
@@ -130,6 +121,10 @@ class _ShapedTracer(_Tracer):
 
     def proxy(self, node: fx.Node) -> fx.Proxy:
         return ShapedProxy(node, self)
+
+    def create_args_for_root(self, root_fn: Any, is_module: bool, concrete_args: Any = None) -> Any:
+        # The other arguments of `forward` keep their defaults.
+        return root_fn, [self.root, self.create_proxy("placeholder", "x", (), {})]
 
     @cached_property
     def batch_size(self) -> fx.Proxy:

@@ -21,7 +21,6 @@ from fedsim.clients.kernels.tracing.builder import TableBuilder
 from fedsim.clients.kernels.tracing.graph import record_graph
 from fedsim.clients.kernels.tracing.sequence_builder import SequenceBuilder
 from fedsim.clients.kernels.tracing.table import Layer, Shape, Table, UnsupportedError
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.models import Model
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
@@ -35,14 +34,11 @@ from fedsim.system.memory_limit import is_allocation_error
 _TRIAL_EXAMPLES = 3
 
 
-def trace_table(
-    module: nn.Module, input_shape: Shape, *, only: Set[object] | None = None, rules: Behaviors = CURRENT
-) -> Table:
+def trace_table(module: nn.Module, input_shape: Shape, *, only: Set[object] | None = None) -> Table:
     """Return the layers that a module runs in its current mode. The module and the generators stay unchanged.
 
-    `only` limits the spellings and idioms for a PyTorch kernel, which must get the models that it got when it was
-    released. As then, `forward` may set attributes, but not branch on its optional arguments or on shapes. `rules`
-    limit the native kernel in the same way for a stored run.
+    `only` limits the spellings and idioms to those of a PyTorch kernel. `forward` may then set attributes, but not
+    branch on its optional arguments or on shapes.
 
     Raises
     ------
@@ -55,24 +51,17 @@ def trace_table(
     try:
         with torch.inference_mode(mode=False), torch.enable_grad(), trial_run(module, device):
             x = torch.randn((_TRIAL_EXAMPLES, *input_shape)).to(device)
-            is_extended = only is None and rules.extended_native
-            has_sequences = is_extended and rules.native_sequences
-            if has_sequences and (vocabulary := count_tokens(module)):
+            if only is None and (vocabulary := count_tokens(module)):
                 x = torch.randint(vocabulary, x.shape).to(device)
-
-            def create_builder() -> TableBuilder:
-                if has_sequences:
-                    return SequenceBuilder(module, x)
-                return TableBuilder(module, x, only, is_extended=is_extended)
-
             if only is None:
-                graph = _record_stateless(module, create_builder() if is_extended else None)
+                graph = _record_stateless(module, SequenceBuilder(module, x))
+                builder: TableBuilder = SequenceBuilder(module, x)
             else:
-                graph = record_graph(module, fills_defaults=False)
-            builder = create_builder()
+                graph = record_graph(module)
+                builder = TableBuilder(module, x, only)
             random_generators.seed_global_generators(TRIAL_SEED, device)
             *_, output = map(builder.run_node, graph.nodes)
-            _compare_with_module(module, x, output, has_sequences=has_sequences)
+            _compare_with_module(module, x, output, has_sequences=only is None)
             table = builder.build()
     except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
         if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
@@ -85,8 +74,6 @@ def trace_table(
         cause = str(error).partition("\n")[0][:160]
         place = locate_error_in_user_code(error)
         raise UnsupportedError(f"forward{place and ' at '}{place} cannot be traced: {cause}") from error
-    if only is None and not is_extended and (later := [*filter(_was_added_after_0_5, table.layers)]):
-        raise UnsupportedError(f"the library had no layer for {later[0].name} when the run began")
     return table
 
 
@@ -117,20 +104,9 @@ def _packs_sequences(part: nn.Module) -> bool:
     return isfunction(forward) and "pack_padded_sequence" in forward.__code__.co_names
 
 
-def _was_added_after_0_5(layer: Layer) -> bool:
-    match layer.operation:
-        case ops.Convolution(groups=groups, dilation=dilation):
-            return groups != 1 or dilation != (1, 1)
-        case ops.Activation(name):
-            return name not in ("relu", "tanh")
-        case ops.Reshape() if layer.call is not None:
-            return layer.call.spelling in ("squeeze", torch.squeeze) and not (layer.call.args or layer.call.kwargs)
-    return isinstance(layer.operation, ops.Softmax | ops.Concatenate | ops.ScaleChannels)
-
-
-def _record_stateless(module: nn.Module, shapes: TableBuilder | None) -> fx.Graph:
+def _record_stateless(module: nn.Module, shapes: SequenceBuilder) -> fx.Graph:
     before = hash_module_attributes(module)
-    graph = record_graph(module, fills_defaults=True, builder=shapes)
+    graph = record_graph(module, shapes)
     stored = [name for part in module.modules() for name, value in vars(part).items() if isinstance(value, fx.Proxy)]
     if changed := stored or find_changed_variable_names(before, hash_module_attributes(module)):
         raise UnsupportedError(f"forward changes {' and '.join(changed)}")
