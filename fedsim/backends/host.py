@@ -123,7 +123,7 @@ class Host:
         self.device = CPU if kernel in ("custom", "quadratic") else device
         settings = plan.model, data, plan.client_weights, device, plan.task, plan.seed, plan.evaluation_batch
         text = self.trainer.kernel_choice.text
-        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, rules=plan.work.rules, text=text))
+        self._evaluator = cache(partial(Evaluator, *settings, kernel=kernel, text=text))
         self.hooks = HookList(plan.client_hooks, self.trainer.create_client_setup())
         self.nodes = {index: self.create_node(index) for index in nodes}
 

@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.behaviors import CURRENT, KERNELS_OF_0_3, Behaviors
 from fedsim.core.client_hooks import BUILT_IN, AnyClientHooks, ClientHooks
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
@@ -139,8 +138,8 @@ class LocalTrainingConfig:
     horizontally with probability 1/2. Beyond the image's edge, a cropped mask holds -100, which the built-in losses
     ignore but client hooks see. It holds 0 instead in a regression. It also does if the masks have no ignored pixels
     and the run has a custom loss, training loop or `ClientData`, which might not expect -100."""
-    rules: Behaviors = field(default=CURRENT, repr=False, metadata={"internal": True})
-    """The behaviors with which the run began, among them those that set how it rounds."""
+    began_on_pytorch: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether `kernel: auto` must stay with PyTorch's kernels, because the run began on them."""
     caches_features: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
     has_plain_steps: bool = field(default=False, repr=False, metadata={"internal": True})
@@ -153,11 +152,6 @@ class LocalTrainingConfig:
     """What a pretrained text model may skip, if that is known without trying the model."""
     group_lengths: GroupLengths | None = field(default=None, repr=False, metadata={"internal": True})
     """What named groups put in place of `local_steps` and `local_epochs`. Read it with `fedsim.core.group_lengths`."""
-    # These four keywords of release 0.4 only restrict `rules`.
-    untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
-    earlier_kernels: bool = field(default=False, repr=False, metadata={"internal": True})
-    began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
-    head_by_declaration: bool = field(default=False, repr=False, metadata={"internal": True})
     precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=ADDED_LATER)
     """The precision of the forward and backward pass in training. bfloat16 uses PyTorch's autocast. The trained
     parameters, the loss, the optimizer and evaluation stay in float32.
@@ -183,16 +177,6 @@ class LocalTrainingConfig:
         """If neither `local_steps` nor `local_epochs` is set, use the training method's default number of steps."""
         if self.work.default_steps is not None and self.local_steps is None and self.local_epochs is None:
             object.__setattr__(self, "local_steps", self.work.default_steps)
-        if self.earlier_kernels:
-            object.__setattr__(self, "rules", self.rules & KERNELS_OF_0_3)
-        if self.untuned_convolutions or self.began_in_old_release or self.head_by_declaration:
-            allowed = Behaviors(
-                native=False,
-                tuned_convolutions=not self.untuned_convolutions,
-                sizes_by_memory=not self.began_in_old_release,
-                head_by_order=not self.head_by_declaration,
-            )
-            object.__setattr__(self, "rules", self.rules & allowed)
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
         """Return the hooks that this section puts on the clients."""

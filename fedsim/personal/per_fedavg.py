@@ -60,6 +60,4 @@ class PerFedAvg(PersonalMethod):
 
     def get_fine_tuning(self, work: LocalTrainingConfig) -> LocalTrainingConfig:
         kept = ("batch_size", "accumulate", "augment", "precision", "gradient_checkpointing", "lane", "lane_bytes")
-        return LocalTrainingConfig(
-            local_steps=1, lr=self.inner_lr, rules=work.rules, **{key: getattr(work, key) for key in kept}
-        )
+        return LocalTrainingConfig(local_steps=1, lr=self.inner_lr, **{key: getattr(work, key) for key in kept})

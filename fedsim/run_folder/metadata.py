@@ -14,11 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.addresses import find_in_environment, hide_address_password, remember_password, restore_password
-from fedsim.core.behaviors import KERNELS_OF_0_3, Behaviors
+from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY
-from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
@@ -251,14 +250,6 @@ class RunMetadata:
     def behaviors(self) -> Behaviors:
         """The behaviors of the release that began the run."""
         return Behaviors.of_format(self.first_format)
-
-    @property
-    def rules(self) -> Behaviors:
-        """The run's behaviors, without the kernels that it did not begin with."""
-        rules = self.behaviors & Behaviors(native=self.kernel == "native")
-        if self.kernel_rules < KERNEL_RULES:
-            return replace(rules & KERNELS_OF_0_3, tuned_convolutions=self.kernel in TUNED_KERNELS)
-        return rules
 
     def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
         """Describe each numerical bug fix that was released after this run began and that affects its results."""

@@ -169,7 +169,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
         log.warning("%s: holds no password or token for %s; %s", folder, address, remedy)
     return PreviousRun(
         metadata.run,
-        replace(now, client=replace(now.client, rules=metadata.rules)),
+        replace(now, client=replace(now.client, began_on_pytorch=metadata.kernel != "native")),
         hash,
         before.rounds,
         inputs,

@@ -112,8 +112,8 @@ class ServerModel:
 
     @property
     def outputs(self) -> Outputs | None:
-        """What the outputs stand for, or None if a stored run's attack goes on taking them for logits."""
-        if self.task is None or self.task.loss is None or not self.work.rules.reads_output_scale:
+        """What the outputs stand for, or None if the task has no loss."""
+        if self.task is None or self.task.loss is None:
             return None
         return get_outputs(self.task.loss, TargetSpec.from_data(self.data))
 

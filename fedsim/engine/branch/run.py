@@ -145,7 +145,7 @@ def _change_scenario(
         if change.key not in warned and (reason := explain_idle_change(scenario, change.key)):
             note(f"{change.key}: warning: {reason}")
     # A branch rounds as its parent does.
-    client = replace(scenario.client, rules=past.scenario.client.rules)
+    client = replace(scenario.client, began_on_pytorch=past.scenario.client.began_on_pytorch)
     return replace(scenario, client=client, branch=describe_history(past.scenario, parent.round, changes)), changes
 
 

@@ -217,9 +217,6 @@ def _assemble_experiment(
         key = "server.examples" if scenario.server.examples else "strategy.root_examples"
         data, server_examples = take_server_examples(data, count, scenario.seed, held_out, key)
     info = build_environment_info(scenario, data, inputs, read_labels=read_labels)
-    if first_format := get_first_format():
-        rules = scenario.client.rules & get_behaviors()
-        scenario = replace(scenario, client=replace(scenario.client, rules=rules))
     server = scenario.buffered_server
     devices = Devices() if scenario.effective_devices is None and server is not None else scenario.effective_devices
     membership = find_members(scenario.groups, info) if scenario.groups else None
@@ -283,7 +280,7 @@ def _assemble_experiment(
         inputs,
         server_examples=server_examples,
         began_before_release_0_6=not get_behaviors().reports_sampling_variance,
-        first_format=first_format,
+        first_format=get_first_format(),
         membership=membership,
         branch=branch,
         _read_labels=read_labels,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from fedsim.attacks.base import ReportAttack
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.evaluation_batch_size import DEFAULT_BATCH_SIZE
 from fedsim.core import ClientData, EvaluationHook
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.contracts import Vector
@@ -21,9 +20,7 @@ def build_evaluator(
     scenario: Scenario, data: ClientData, weights: Vector, task: LearningTask | None, device: str
 ) -> Evaluator:
     """Build the driver's evaluator, which stays on the CPU whatever `device` the hosts use."""
-    rules = scenario.client.rules
-    rows = scenario.evaluate.batch_size or (None if rules.sizes_by_memory else DEFAULT_BATCH_SIZE)
-    return Evaluator(scenario.model, data, weights, "cpu", task, scenario.seed, rows, device, rules=rules)
+    return Evaluator(scenario.model, data, weights, "cpu", task, scenario.seed, scenario.evaluate.batch_size, device)
 
 
 def list_evaluation_hooks(scenario: Scenario, data: ClientData) -> tuple[EvaluationHook, ...]:

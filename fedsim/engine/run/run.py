@@ -454,8 +454,7 @@ def open_new_run(
     free_finished_runs()
     if first_format is not None and scenario.client.kernel == "auto" and has_portable_build():
         # Only a run that began with the slow build must keep it.
-        rules = replace(scenario.client.rules, native=False)
-        scenario = replace(scenario, client=replace(scenario.client, rules=rules))
+        scenario = replace(scenario, client=replace(scenario.client, began_on_pytorch=True))
     with nullcontext() if first_format is None else loading_saved_scenario(first_format=first_format):
         experiment = build_experiment(scenario, data, inputs)
     log_warnings(experiment)

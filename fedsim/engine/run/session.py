@@ -278,7 +278,7 @@ class RunSession:
 
     def _record_pytorch_kernel(self) -> None:
         work = self.scenario.client
-        self.scenario = replace(self.scenario, client=replace(work, rules=replace(work.rules, native=False)))
+        self.scenario = replace(self.scenario, client=replace(work, began_on_pytorch=True))
         self.experiment = replace(self.experiment, scenario=self.scenario)
         self.outputs.write_metadata(self.experiment)
 
