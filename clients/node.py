@@ -318,6 +318,8 @@ class PreparedTrainingTask:
         if self.trained is not None:
             lanes = self._replay(self.trained)
         run_clients(self._remaining or self.delivery.iterate_checked_lanes(lanes), self.hooks, deliver)
+        for lane in self.delivery.idle_lanes:
+            self.node.store.write(lane, {}, with_update=False)
         return self.delivery.outcome
 
     @cached_property

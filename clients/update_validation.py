@@ -40,6 +40,8 @@ FaultInjector = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 # Key prefixes for a metric that custom training reports: for its sum, and for the number of clients that report it.
 METRIC_SUM_PREFIX = "metric_sum."
 METRIC_COUNT_PREFIX = "metric_count."
+NO_EXAMPLES = "no examples"
+"""The kind of failure of a ClientApp that replies with `num-examples` 0. It never stops a run."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,8 @@ class UpdateValidatingTrainer:
     trained_lanes: TrainedLanes | None = field(default=None, kw_only=True)
     squares: Vector | None = field(default=None, init=False)
     """The squared norms of the updates in the lane that was yielded last."""
+    idle_lanes: list[LaneResult] = field(default_factory=list, init=False)
+    """The clients that had no examples. They deliver nothing, but keep their new state."""
     _train_s: float = field(default=0.0, init=False)
     _nan_clients: Ids | None = field(default=None, init=False)
     _failures: list[Failure] = field(default_factory=list, init=False)
@@ -231,6 +235,12 @@ class UpdateValidatingTrainer:
             text = f"the update has shape {deltas.shape[1:]}, expected ({size},)"
             self._failures.extend(Failure(int(c), "shape", text) for c in lane.clients)
             return lane.select_clients(np.zeros(0, np.int64))
+        # Under privacy, a missing reply would reveal data, so the update of 0 stays.
+        if self.trainer.work.app is not None and not self.trainer.work.tolerates_nonfinite and not lane.examples.all():
+            lane = self._drop_idle_clients(lane)
+            if not len(lane.clients):
+                return lane
+            deltas = lane.deltas
         if self.zeroes_nonfinite:
             deltas[~np.isfinite(np.asarray(compute_norms(deltas)))] = 0.0
         if nan_clients is not None:
@@ -251,9 +261,17 @@ class UpdateValidatingTrainer:
         statistics["delta_square"] += square
         for reported in lane.metrics or ():
             for name, value in reported.items():
-                statistics[f"{METRIC_SUM_PREFIX}{name}"] += value
-                statistics[f"{METRIC_COUNT_PREFIX}{name}"] += 1.0
+                if isfinite(value):
+                    statistics[f"{METRIC_SUM_PREFIX}{name}"] += value
+                    statistics[f"{METRIC_COUNT_PREFIX}{name}"] += 1.0
         return lane
+
+    def _drop_idle_clients(self, lane: LaneResult) -> LaneResult:
+        idle = lane.select_clients(np.flatnonzero(lane.examples == 0))
+        self.idle_lanes.append(idle)
+        text = "the reply has `num-examples` 0, and so no weight"
+        self._failures.extend(Failure(client, NO_EXAMPLES, text) for client in idle.clients.tolist())
+        return lane.select_clients(np.flatnonzero(lane.examples))
 
     def _keep_finite_updates(self, lane: LaneResult, squares: Vector) -> tuple[LaneResult, Vector]:
         """Keep the clients whose update and buffers contain no NaN or infinity, and record the others as failures."""
@@ -267,7 +285,7 @@ class UpdateValidatingTrainer:
             if lane.buffers is not None:
                 update = np.concatenate([update, lane.buffers[row]])
             text = describe_nonfinite_entries(self.trainer.layout, np.asarray(update))
-            if self.zeroes_nonfinite and not isfinite(squares[row]):
+            if self._nan_clients is not None and lane.clients[row] in self._nan_clients:
                 text = "injected nan"
             self._failures.append(Failure(int(lane.clients[row]), "non-finite", text))
         valid = np.flatnonzero(finite)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -11,12 +11,13 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels.data_loading import copy_to_tensor
-from fedsim.core import Layout
+from fedsim.core import Layout, ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, set_training_mode
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.module_attribute_backup import ModuleAttributeSnapshot
+from fedsim.models.modules.restore_after_forward import are_tensors_equal
 from fedsim.models.modules.shared_frozen_weights import are_tensors_bitwise_equal
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
@@ -29,7 +30,7 @@ class FlatVectorModule:
     ----------
     buffer_mode : the value of `model.buffers`.
     loss : the loss that the run minimizes.
-    is_exposed : whether user code receives the module. It could then modify frozen parameters, so `load` restores them.
+    is_exposed : whether user code receives the module. It could then modify frozen parameters, so they are compared.
     shared_frozen : the frozen parameters that several processes hold in shared memory, by name.
     """
 
@@ -54,13 +55,11 @@ class FlatVectorModule:
         self._weights = list_trainable_parameters(module)
         self._shared_frozen = shared_frozen or {}
         self._is_exposed = is_exposed
-        frozen = {name: value for name, value in module.named_parameters() if is_exposed and not value.requires_grad}
-        self._frozen = [
-            (value, value.detach().clone()) for name, value in frozen.items() if name not in self._shared_frozen
-        ]
-        self._frozen_in_shared_memory = [
-            (value, self._shared_frozen[name]) for name, value in frozen.items() if name in self._shared_frozen
-        ]
+        self._frozen = {
+            name: self._shared_frozen[name] if name in self._shared_frozen else value.detach().clone()
+            for name, value in module.named_parameters()
+            if is_exposed and not value.requires_grad
+        }
         self._initial_attributes = ModuleAttributeSnapshot(module)
         self._changing_buffers: tuple[str, ...] | None = None
 
@@ -76,16 +75,40 @@ class FlatVectorModule:
             value.requires_grad_(self._is_trainable.get(name, False))  # The previous client may have frozen a layer.
         self._weights = list_trainable_parameters(self.module)
         with torch.no_grad():
-            for value, initial in self._frozen:
+            # On the CPU, writing to a shared page would make a private copy of it.
+            for value, initial in self._list_changed_frozen().values():
                 value.copy_(initial)
-            for value, initial in self._frozen_in_shared_memory:
-                # On the CPU, writing to a shared page would make a private copy of it.
-                if not (value.is_cpu and value.is_contiguous() and are_tensors_bitwise_equal(value, initial)):
-                    value.copy_(initial)
             for weight, values in zip(self._weights, self.layout.split_into_views(start).values(), strict=True):
                 weight.copy_(copy_to_tensor(np.asarray(values, order="C"), self.device))
                 weight.grad = None  # The previous client may have left a gradient.
             self.module_buffers.load(copy_to_tensor(np.ascontiguousarray(start[self.layout.size :]), self.device))
+
+    def _list_changed_frozen(self) -> dict[str, tuple[Tensor, Tensor]]:
+        """Return the frozen parameters that user code has changed, each with its initial value."""
+        if not self._frozen:
+            return {}
+        return {
+            name: (value, self._frozen[name])
+            for name, value in self.module.named_parameters()
+            if name in self._frozen and not _is_unchanged(value.detach(), self._frozen[name])
+        }
+
+    def reject_frozen_changes(self, where: str, moved: Collection[str] = ()) -> None:
+        """Raise ScenarioError if user code has changed a frozen parameter, or has `moved` one in a named update."""
+        names = [*self._list_changed_frozen(), *(name for name in moved if name in self._frozen)]
+        if not names:
+            return
+        others = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
+        raise ScenarioError(
+            f"{where}: changes the frozen parameter {names[0]}{others}, which is never sent to the server; to average "
+            "it, build the model with `requires_grad=True` there, and freeze it in your training code when it should "
+            "rest; to keep it on the client, change a copy"
+        )
+
+    def list_sent_names(self) -> list[str]:
+        """Return the names of the tensors that clients send, in the order of the `state_dict`."""
+        names = self._get_dense_state_dict()
+        return [name for name in names if self._is_trainable.get(name) or name in self.layout.buffers.names]
 
     def write_parameters(self, params: Parameters) -> None:
         """Overwrite the module's trainable parameters from a flat vector, and leave its buffers unchanged."""
@@ -150,9 +173,10 @@ class FlatVectorModule:
 
         Raises
         ------
-        PluginError : a tensor is missing or has the wrong shape.
+        PluginError : a tensor that trains is missing, or a tensor has the wrong shape.
         """
-        tensors = self._get_dense_state_dict()
+        needed = {*self.list_sent_names(), *named}
+        tensors = {name: value for name, value in self._get_dense_state_dict().items() if name in needed}
         for name, value in tensors.items():
             shape = np.shape(named[name]) if name in named else None
             expected = tuple(value.shape)
@@ -182,6 +206,14 @@ class FlatVectorModule:
         if not np.isfinite(delta).all():
             raise PluginNonFiniteError(f"{where}: {describe_nonfinite_entries(self.layout, delta)}")
         return delta
+
+
+def _is_unchanged(value: Tensor, initial: Tensor) -> bool:
+    initial = initial.to(value.device, value.dtype)
+    is_plain = value.is_cpu and value.layout == torch.strided and value.is_contiguous() and initial.is_contiguous()
+    if is_plain and value.shape == initial.shape and are_tensors_bitwise_equal(value, initial):
+        return True
+    return are_tensors_equal(value, initial)
 
 
 def describe_nonfinite_entries(layout: Layout, update: npt.NDArray[np.float32]) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import isfinite
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -24,7 +23,7 @@ from fedsim.core.client_hooks import NO_ADJUSTMENTS, STEP_METHODS, TrainingAdjus
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.input_output_hooks import keeping_all_outputs
-from fedsim.plugins.errors import PluginError, PluginNonFiniteError
+from fedsim.plugins.errors import PluginError
 
 BroadcastVectors = Mapping[str, npt.NDArray[Any]]
 """Named vectors, each as long as the model, that the server sends to all clients together with the model."""
@@ -253,14 +252,8 @@ def _stack_reports(results: Sequence[CustomTrainingResult]) -> dict[str, npt.NDA
     return stacked
 
 
-def convert_user_metrics_to_floats(metrics: object, where: str, *, any_float: bool = False) -> dict[str, float]:
-    """Convert the metrics that user code returned to a dict of floats.
-
-    Raises
-    ------
-    PluginError : `metrics` is not a mapping from names to numbers.
-    PluginNonFiniteError : a metric is not finite, and `any_float` is false.
-    """
+def convert_user_metrics_to_floats(metrics: object, where: str) -> dict[str, float]:
+    """Convert the metrics that user code returned, or raise PluginError if they are not numbers by name."""
     if not isinstance(metrics, Mapping):
         raise PluginError(f"{where}: metrics should be a dict of numbers, got a {type(metrics).__name__}")
     converted = {}
@@ -269,8 +262,7 @@ def convert_user_metrics_to_floats(metrics: object, where: str, *, any_float: bo
             number = float(value)
         except (TypeError, ValueError):
             number = None
-        if number is None or not isinstance(name, str) or not (any_float or isfinite(number)):
-            error_type = PluginNonFiniteError if number is not None and not isfinite(number) else PluginError
-            raise error_type(f"{where}: metric {name!r} should be a finite number, got {str(value)[:60]}")
+        if number is None or not isinstance(name, str):
+            raise PluginError(f"{where}: metric {name!r} should be a number, got {str(value)[:60]}")
         converted[name] = number
     return converted

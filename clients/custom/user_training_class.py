@@ -27,7 +27,7 @@ from fedsim.clients.custom.kernel import (
 from fedsim.clients.custom.random_generators import temporarily_seed_random_generators
 from fedsim.clients.kernels.data_loading import ExampleSource, create_example_source
 from fedsim.compression import Codec
-from fedsim.core import ClientData, LocalTrainingConfig, ScenarioError, rng
+from fedsim.core import ClientData, Layout, LocalTrainingConfig, ScenarioError, rng
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.core.training_method import CLIENT_ARGUMENT, SHARED_ARGUMENT, LocalTrainingResult, TrainingMethod
@@ -159,6 +159,7 @@ class _UserTrainingAdapter:
             self._convert_to_delta(
                 returned, model[: self._model.layout.size]
             )  # This loads the returned module's tensors.
+        self._model.reject_frozen_changes(find_definition_file_and_line(method))
         return np.concatenate([self._model.read_parameters(self._model.module), self._model.read_buffers()])
 
     def _make_random_generator(self, client: int, round: int) -> np.random.Generator:
@@ -273,6 +274,7 @@ class _UserTrainingAdapter:
             delta = self._convert_to_delta(returned.delta, params)
             if not self._work.tolerates_nonfinite:
                 self._model.require_finite_update(delta, self._location)
+        self._model.reject_frozen_changes(self._location, _list_moved_names(returned.delta, self._model.layout))
         return CustomTrainingResult(
             delta,
             self._read_trained_model_buffers(returned.delta, delta, batches, params, buffers)
@@ -280,7 +282,7 @@ class _UserTrainingAdapter:
             else buffers,
             len(batches),
             batches.examples,
-            convert_user_metrics_to_floats(returned.metrics, self._location, any_float=self._work.tolerates_nonfinite),
+            convert_user_metrics_to_floats(returned.metrics, self._location),
             state,
             reports=self._convert_reports(returned.reports),
         )
@@ -369,6 +371,14 @@ class _UserTrainingAdapter:
                 raise PluginError(f"{self._location}: in the returned update, {name} {got}; expected shape {shape}")
             parts.append(values.astype(np.float32).reshape(-1))
         return np.concatenate(parts)
+
+
+def _list_moved_names(delta: Any, layout: Layout) -> list[str]:
+    """Return the tensors that a named update changes, although the layout lacks them."""
+    if not isinstance(delta, Mapping):
+        return []
+    extra = {name: _convert_to_numpy_array(delta[name]) for name in delta if name not in layout.names}
+    return [name for name, values in extra.items() if values is not None and values.any()]
 
 
 def _convert_to_numpy_array(value: Any) -> npt.NDArray[Any] | None:

@@ -17,7 +17,7 @@ from flwr.app import Array, ArrayRecord, RecordDict
 
 from fedsim.core import Buffers, Layout, ScenarioError
 from fedsim.core.contracts import Parameters, Vector
-from fedsim.flower.replies import ClientUpdate, InvalidReplyError, read_metrics
+from fedsim.flower.replies import NUM_EXAMPLES_KEY, ClientUpdate, InvalidReplyError, read_metrics
 from fedsim.flower_private import SType
 
 BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
@@ -101,6 +101,8 @@ class FlatModel:
         if len(records) != 1:
             raise InvalidReplyError(f"the reply holds {len(records)} ArrayRecords instead of one")
         metrics = read_metrics(content)
+        if not metrics[NUM_EXAMPLES_KEY]:
+            raise InvalidReplyError(f"the reply has `{NUM_EXAMPLES_KEY}` 0, and so no weight")
         size = self.layout.size
         buffers = np.empty_like(params[size:])
         integers = {}

@@ -36,6 +36,8 @@ def move_average(
         # The loop reports a model that has diverged.
         with np.errstate(over="ignore", invalid="ignore"):
             average[columns] += rate * (model[columns] - average[columns])
+        # A buffer may start at infinity.
+        np.copyto(average[columns], model[columns], where=np.isnan(average[columns]))
 
     map_blocks(move, len(model))
     for columns in integers:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import copy
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast, get_args
@@ -278,7 +278,7 @@ def move_loss_or_metric_to_device(part: Part, device: str) -> Part:
 def _copy_to_device(user_object: Any, device: str) -> Any:
     """Return a copy of a user's object with its tensors and modules on `device`.
 
-    An object that has no tensors or modules is returned unchanged.
+    An object whose tensors are all there already is returned unchanged.
     """
     import torch
 
@@ -293,9 +293,16 @@ def _copy_to_device(user_object: Any, device: str) -> Any:
                 vars(part)[name] = value.to(device) if isinstance(value, torch.Tensor) else move_tensors(value)
         return owner
 
-    if inspect.isroutine(user_object) or not (
-        isinstance(user_object, torch.nn.Module) or list_tensor_attributes(user_object)
-    ):
+    def list_tensors(owner: Any) -> Iterator[Tensor]:
+        parts = [owner]
+        if isinstance(owner, torch.nn.Module):
+            parts = [*owner.modules()]
+            yield from (*owner.parameters(), *owner.buffers())
+        for value in (vars(part)[name] for part in parts for name in list_tensor_attributes(part)):
+            yield from (value,) if isinstance(value, torch.Tensor) else list_tensors(value)
+
+    target = torch.device(device).type
+    if inspect.isroutine(user_object) or all(tensor.device.type == target for tensor in list_tensors(user_object)):
         return user_object
     return move_tensors(copy.deepcopy(user_object))
 
@@ -339,7 +346,8 @@ def _make_property_reporting_user_errors(make: Callable[[Any], Any], plugin_ref:
 
     def create_guarded(self: Any) -> Any:
         with running_user_code(str(plugin_ref.text)):
-            return make(self)
+            # The main process evaluates on the CPU, and each host moves a copy to its device.
+            return _copy_to_device(make(self), "cpu")
 
     cached = cached_property(create_guarded)
     cached.__set_name__(object, name)  # Python calls this only for properties in a class body
@@ -419,6 +427,7 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
         output, y, is_float = totals
         with running_user_code(str(plugin_ref.text)):
             instance = plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target
+            instance = _copy_to_device(instance, "cpu")
             instance.reset()  # a given object is reused in every evaluation
             targets = torch.from_numpy(y)
             # bce passes binary targets as floats, but torchmetrics needs integers.

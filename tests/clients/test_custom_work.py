@@ -254,16 +254,20 @@ def test_custom_training_may_freeze_a_layer_for_one_round() -> None:
 def test_changes_to_frozen_parameters_do_not_reach_the_next_client() -> None:
     class Moves(Sgd):
         def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> LocalTrainingResult:
-            with torch.no_grad():
-                module.base.weight += 1
+            if round == 2:
+                module.base.weight.data += 1
+                raise ValueError
             return super().train(module, batches, start, round, rng, state)
 
     custom = trainer(Moves(), model=LowRank())
-    first, again = (
-        [lane.deltas.tobytes() for lane in custom.train_lanes(custom.create_initial_model(), np.array([5]), 1)]
-        for _ in "12"
-    )
-    assert first == again
+
+    def train(round: int) -> bytes:
+        return next(custom.train_lanes(custom.create_initial_model(), np.array([5]), round)).deltas.tobytes()
+
+    first = train(1)
+    with pytest.raises(PluginError):
+        train(2)
+    assert train(1) == first
 
 
 class Copied(Sgd):

@@ -45,7 +45,7 @@ FAULTS = {
     "truncated": sending(Array("float32", (3,), "numpy.ndarray", Array(np.zeros(3, np.float32)).data[:-4])),
     "false shape": sending(Array("float32", (3,), "numpy.ndarray", Array(np.zeros(1, np.float32)).data)),
     "other name": replacing("arrays", ArrayRecord([np.zeros(3)])),
-    **{f"examples {n}": replacing("metrics", MetricRecord({"num-examples": n})) for n in ([1], -910, np.nan)},
+    **{f"examples {n}": replacing("metrics", MetricRecord({"num-examples": n})) for n in ([1], -910, np.nan, 0)},
 }
 
 
@@ -76,7 +76,7 @@ def test_round_can_wait_for_nodes():
     assert grid.list_rounds(1) == [1, 2]
 
 
-@pytest.mark.parametrize("metrics", [{"loss": [1.0, 2.0]}, {"loss": np.inf}, {"num-examples": 0}, {'a,"\n': 1, "": 2}])
+@pytest.mark.parametrize("metrics", [{"loss": [1.0, 2.0]}, {"loss": np.inf}, {'a,"\n': 1, "": 2}])
 def test_odd_metrics_spoil_neither_the_update_nor_the_mean(metrics, tmp_path):
     grid = SuperLink(NODES)
     grid.faults[600] = replacing("metrics", MetricRecord({"num-examples": 5, **metrics}))

@@ -1,6 +1,7 @@
 """Segmentation and survival give the CPU's results on a GPU."""
 
 import pytest
+import torch
 
 from tests.gpu.scenarios import run
 from tests.task.helpers import IMAGES, ROWS, make_scenario
@@ -27,3 +28,22 @@ def test_a_gpu_run_equals_the_cpu_run(x, y, loss):
         x, y, rounds=1, task__loss=loss, client__lr=0.1, client__augment=["crop", "flip"] * (x.ndim > 2)
     )
     assert run(scenario, "cuda")["final"] == pytest.approx(run(scenario, "cpu")["final"], abs=5e-3)
+
+
+class Weighted:
+    def __init__(self, weight):
+        self.weight = weight
+
+    def __call__(self, output, y):
+        return torch.nn.functional.cross_entropy(output, y, self.weight, reduction="none")
+
+
+@pytest.mark.parametrize("loss", [Weighted, torch.nn.CrossEntropyLoss])
+def test_a_model_and_a_loss_may_already_be_on_the_gpu(loss):
+    net = torch.nn.Linear(5, 5)
+    weight = torch.arange(1.0, 6.0)
+    scenario = make_scenario(ROWS, ROWS.argmax(1), rounds=1, client__lr=0.1)
+    expected = run(scenario, model=net, task__loss=loss(weight))
+    found = run(scenario, model=net.cuda(), task__loss=loss(weight.cuda()))
+    assert found["params_sha256"] == expected["params_sha256"]
+    assert net.weight.is_cuda

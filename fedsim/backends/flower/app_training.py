@@ -1,8 +1,8 @@
 """Use a Flower ClientApp for local training, while fedsim selects the clients and aggregates their updates.
 
 The app receives what Flower's FedAvg would send: the model's `state_dict()` as `arrays`, and a `config` with
-`server-round` and `lr`. It replies with `arrays`, and with `metrics` that include `num-examples`. fedsim keeps each
-client's `Context.state` between rounds, in the process that trains the client.
+`server-round` and `lr`. It replies with `arrays`, and with `metrics` that include `num-examples`. It may leave out
+the frozen tensors. fedsim keeps each client's `Context.state` between rounds, in the process that trains the client.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
+from math import ceil
 from pathlib import Path
 from tempfile import gettempdir
 from typing import Any
 
+import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MessageType, RecordDict
 
 from fedsim import flower_private
@@ -144,9 +146,7 @@ class _ClientAppTrainer:
             raise PluginError(self._summarize_traceback(str(reply.error.reason)))
         reply_content = reply.content
         if self._legacy:
-            reply_content = legacy_client.fit_result_to_reply(
-                reply_content, [*arrays], NUM_EXAMPLES_KEY, self._location
-            )
+            reply_content = legacy_client.fit_result_to_reply(reply_content, NUM_EXAMPLES_KEY, self._location)
         return self._parse_training_reply(reply_content, [*arrays], start, _serialize_client_state(new_context.state))
 
     def _create_flower_context(self, client: int, state: bytes | None) -> Context:
@@ -186,14 +186,23 @@ class _ClientAppTrainer:
             name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
         }
         examples = metrics.pop(NUM_EXAMPLES_KEY, None)
-        if not isinstance(examples, int | float) or not examples >= 0:
+        if not isinstance(examples, int | float) or not 0 <= examples < 2**63:
             raise PluginError(
                 f"{self._location}: the ClientApp's metrics must include {NUM_EXAMPLES_KEY!r} >= 0, got {examples}"
             )
         arrays = {name: array.numpy() for name, array in array_records[0].items()}
+        if not examples:
+            # Such a reply has no weight, whatever it holds.
+            self._model.load(start)
+            return CustomTrainingResult(
+                np.zeros(self._model.layout.size, np.float32), self._model.read_buffers(), 0, 0, state=state
+            )
         # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
         if set(arrays) == {str(index) for index in range(len(arrays))} and set(arrays) != set(names):
-            if len(arrays) != len(names):
+            sent = self._model.list_sent_names()
+            if len(arrays) == len(sent):
+                names = sent
+            elif len(arrays) != len(names):
                 expected = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
                 raise PluginError(f"{self._location}: the ClientApp returned {len(arrays)} arrays, but {expected}")
             arrays = {name: arrays[str(index)] for index, name in enumerate(names)}
@@ -201,12 +210,13 @@ class _ClientAppTrainer:
         delta = trained - start[: self._model.layout.size]
         if not self._work.tolerates_nonfinite:
             self._model.require_finite_update(delta, self._location)
+        self._model.reject_frozen_changes(self._location)
         return CustomTrainingResult(
             delta,
             self._model.read_buffers(),
             1,
-            int(examples),
-            convert_user_metrics_to_floats(metrics, self._location, any_float=self._work.tolerates_nonfinite),
+            ceil(examples),
+            convert_user_metrics_to_floats(metrics, self._location),
             state,
         )
 

@@ -6,9 +6,7 @@ module converts between that format and Flower's message API, so that no other m
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
-from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, MetricRecord, RecordDict
 from flwr.common import Code, FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 
 from fedsim.flower_private import fitins_to_recorddict, recorddict_to_fitres
@@ -22,26 +20,19 @@ def message_to_fit_arguments(content: RecordDict) -> RecordDict:
     return fitins_to_recorddict(FitIns(ndarrays_to_parameters(arrays), scalars), keep_input=False)
 
 
-def fit_result_to_reply(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
-    """Convert the result of `fit` in Flower's older client API to a reply in Flower's message API.
+def fit_result_to_reply(content: RecordDict, examples: str, where: str) -> RecordDict:
+    """Convert the result of `fit` to a reply whose arrays are named by position, and whose count is under `examples`.
 
-    `names` gives the reply's key for each model array. `examples` is the reply's key for the number of training
-    examples.
-
-    Raise PluginError if the client reported a failure or returned the wrong number of arrays. The error message starts
-    with `where`, a text that identifies the Flower app.
+    Raise PluginError, starting with `where`, if the client reported a failure.
     """
     result = recorddict_to_fitres(content, keep_input=False)
     if result.status.code is not Code.OK:
         raise PluginError(f"{where}: the client's `fit` reported a failure: {result.status.message}")
     arrays = parameters_to_ndarrays(result.parameters)
-    if len(arrays) != len(names):
-        expected = f"{len(names)}: {', '.join(names)}"
-        raise PluginError(f"{where}: `fit` returned {len(arrays)} arrays, but the model's state_dict() has {expected}")
     numbers = {name: value for name, value in result.metrics.items() if isinstance(value, int | float)}
     return RecordDict(
         {
-            "arrays": ArrayRecord({name: Array(values) for name, values in zip(names, arrays, strict=True)}),
+            "arrays": ArrayRecord(arrays),
             "metrics": MetricRecord({**numbers, examples: result.num_examples}),
         }
     )

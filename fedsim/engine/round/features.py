@@ -19,6 +19,7 @@ from fedsim.engine.round.limits import ReportLimits
 from fedsim.engine.round.log_time import KeepLogTime
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.next_start import AnnounceBufferedStart, has_time_budget
+from fedsim.engine.round.overflow import StopAfterOverflows
 from fedsim.engine.round.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.privacy import PrivacyAccount
 from fedsim.engine.round.robustness import Robustness
@@ -71,6 +72,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
         yield PrivacyAccount(loop, experiment.privacy_ledger)
     if metrics:
         yield CustomMetrics(loop, metrics)
+    yield StopAfterOverflows(loop)
     yield StopConditions(loop)
     if callbacks:
         yield callbacks

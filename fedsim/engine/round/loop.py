@@ -26,9 +26,11 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 import numpy.typing as npt
 
 from fedsim.backends.grid import CollectedReplies, NodeGrid, RoundWork
+from fedsim.clients.update_validation import NO_EXAMPLES, is_injected
 from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
+from fedsim.data.table import Table
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
@@ -40,6 +42,7 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.participation import ScheduleHash
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
+from fedsim.scenario import Scenario
 from fedsim.system.signals import StopSignals
 
 log = logging.getLogger("fedsim")
@@ -210,8 +213,9 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             return
         for feature in self.features:
             feature.on_failures(round, failures)
-        if self.experiment.scenario.on_client_error == "fail":
-            raise build_client_error(round, failures)
+        errors = [failure for failure in failures if failure.kind != NO_EXAMPLES]
+        if errors and self.experiment.scenario.on_client_error == "fail":
+            raise build_client_error(self.experiment.scenario, round, errors)
 
     def record_round(self, round: int, completed: CompletedRound[OutcomeT], *, last: bool) -> None:
         """Count a round as completed, report its metrics, and evaluate the model if that is due."""
@@ -433,12 +437,28 @@ def _extract_error_line(text: str) -> str:
     return lines[0] if lines[1:] and lines[1].startswith("Traceback ") else lines[-1]
 
 
-def build_client_error(round: int, failures: Sequence[Failure]) -> Exception:
+def has_overflowed(failure: Failure) -> bool:
+    """Return whether a client's training ended in NaN or infinity by itself."""
+    return failure.kind == "non-finite" and not is_injected(failure)
+
+
+def advise_against_overflow(scenario: Scenario) -> str:
+    """Return what to change if local training diverges."""
+    if scenario.client.app is not None:
+        return "lower the app's learning rate, or `client.lr` if it has none"
+    if isinstance(scenario.data, Table) and not scenario.data.scale_label:
+        return "lower `client.lr`, or set `data.scale_label: true` if the label is a large number"
+    return "lower `client.lr`"
+
+
+def build_client_error(scenario: Scenario, round: int, failures: Sequence[Failure]) -> Exception:
     """Build the exception that ends a run when a client fails and the scenario has `on_client_error: fail`."""
     first = failures[0]
     others = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
     advice = "set `on_client_error: drop` to continue without failed clients"
     line, _, trace = first.text.partition("\n")
+    if has_overflowed(first):
+        advice = f"{advise_against_overflow(scenario)}; if only some clients are faulty, set `on_client_error: drop`"
     if first.kind in ("non-finite", "shape"):
         return NonFiniteError(f"round {round}, client {first.client}{others}: {line}; {advice}")
     if trace.startswith("Traceback "):  # The first line names the location in the user's code.

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
+from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX, NO_EXAMPLES
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
 from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
@@ -27,7 +27,7 @@ from fedsim.server.base import RoundResult
 from fedsim.server.influence import add_influence, store_work
 
 Arrays = dict[str, npt.NDArray[Any]]
-CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host")
+CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host", NO_EXAMPLES)
 """The kinds of client failure that count in `num_crashed`. The other kinds are lost messages."""
 
 

@@ -107,7 +107,8 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return replace(self.progress.server, params=self.state.average.copy())
 
     def is_model_finite(self) -> bool:
-        params = self.progress.server.params
+        # Buffers are means of finite values, unless they still hold their start, which may be infinite.
+        params = self.progress.server.params[: self.experiment.trainer.layout.size]
         return all(map_blocks(lambda columns: np.isfinite(params[columns]).all(), len(params)))
 
     def build_per_client_metrics(

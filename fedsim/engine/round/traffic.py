@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedsim.clients.update_validation import NO_EXAMPLES
 from fedsim.core.contracts import Ids
 from fedsim.participation.buffered.arrival_schedule import ServerStep
 from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
@@ -15,7 +16,7 @@ from fedsim.participation.message_account import MessageAccount, RoundMessages
 from fedsim.participation.simulator import ParticipationSimulator, RoundAttendance
 from fedsim.server.base import RoundResult
 
-FAILURES_AFTER_SENDING = ("message_loss", "non-finite")
+FAILURES_AFTER_SENDING = ("message_loss", "non-finite", NO_EXAMPLES)
 
 
 def record_traffic(environment: ParticipationSimulator, outcome: RoundResult) -> dict[str, float]:

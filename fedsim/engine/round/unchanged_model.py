@@ -130,6 +130,8 @@ class PauseReporter(RoundFeature):
 
     def finish(self) -> None:
         """Warn if the run ends in a pause that chance does not explain."""
+        if self.loop.status == "diverged":
+            return
         round = self.loop.last_round
         # A run without any participant has a notice of its own.
         if self._is_notable(round) and (self.pause.trained or self.pause.rounds < round):
@@ -138,6 +140,8 @@ class PauseReporter(RoundFeature):
     def summarize(self) -> Summary:
         """Return the summary's entry `unchanged`, unless the run ended by converging or has the entry `empty`."""
         round = self.loop.last_round
+        if self.loop.status == "diverged":
+            return {}
         has_moved = self.pause.rounds < round
         if not self._is_notable(round) or self.pause.cause == (TOO_SMALL if has_moved else EMPTY):
             return {}

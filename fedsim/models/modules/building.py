@@ -21,6 +21,7 @@ from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.buffers import ModuleBuffers, build_buffer_layout, mark_constant_buffers, set_training_mode
 from fedsim.models.modules.input_output_hooks import LogitsHook, add_input_output_hooks
+from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.models.modules.weight_files import load_initial_weights
 from fedsim.models.plugin import find_logits_key
 from fedsim.plugins.errors import format_error
@@ -129,6 +130,8 @@ def _build_seeded_module(
             module: Any = config.build_module(input_shape, num_classes)
             is_module = isinstance(module, nn.Module)
             if is_module:
+                if any(tensor.is_cuda for tensor in (*module.parameters(), *module.buffers())):
+                    move_module_to_device(module, torch.device("cpu"))
                 if isinstance(config, CustomModel):
                     logits = LogitsHook(find_logits_key(config), num_classes, None if fields else tuple(input_shape))
                     add_input_output_hooks(module, fields, logits)
