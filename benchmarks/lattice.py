@@ -2,7 +2,7 @@
 
 A run of these small scenarios spends most of its time outside arithmetic. Here the models of all pairs form one long
 vector, to which fedsim's rule is applied, with the run's data, initial model, cohorts and batches. The scores differ
-from those of `fedsim run` by rounding, which unstable rates amplify. `tests/study/test_race.py` compares the two.
+from those of `fedsim run` by rounding, which unstable rates amplify. `tests/study/test_lattices.py` compares the two.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ from benchmarks import quiet_lattices
 from benchmarks.report import publish, table
 from fedsim.analysis.results.paired_statistics import allow_for_tuning, paired_difference
 from fedsim.analysis.results.tuning_margin import estimate_margin
+from fedsim.scenario.tuning import SEARCHES
 from fedsim.study.tuning.searches.search import Search, load_search
 from fedsim.study.tuning.searches.space import Axis, Point, Scale, Space
 
@@ -39,7 +40,6 @@ PARTS = HELD_OUT, DEVELOPMENT, THREE_KEYS, CIFAR = "held out", "development", "t
 STARTS = GOOD_START, *_ = (0, 0), (1, 0), (-3, 0), (3, 0), (0, -2), (-2, 2)
 """Powers of 2 of the good client rate and of the default server rate."""
 BUDGET = 24
-SEARCHES = "climb", "race", "pattern"
 ORDERS = [np.roll(range(quiet_lattices.NUM_SEEDS), -first).tolist() for first in range(quiet_lattices.NUM_SEEDS)]
 NUM_TRIAL_SEEDS = 4
 CHANCE = 0.1

@@ -13,7 +13,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import explain_unrankable_metric
 
 Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
-SearchName = Literal["climb", "race", "pattern"]
+SEARCHES = ("climb", "pattern")
 Budget = int | Literal["auto"]
 
 
@@ -30,9 +30,9 @@ class Tuning:
     accuracy. `auto` is the amount that `budget: auto` chooses."""
     momentum: bool = field(default=False, metadata=ADDED_LATER)
     """Also tune the server's momentum of each entry that can take it and does not write a `server_optimizer`."""
-    search: SearchName | None = field(default=None, metadata=ADDED_LATER)
-    """How the budget is spent. `climb` moves to better neighbors and repeats close calls. `race` and `pattern` are
-    coarser searches. With null, a new study climbs, and a stored one continues as it began."""
+    search: str | None = field(default=None, metadata=ADDED_LATER)
+    """How the budget is spent. `climb` moves to better neighbors and repeats close calls. `pattern` is a coarser
+    search. With null, a study climbs, and a card continues with the search of its records."""
     grid: Grid = field(default_factory=dict)
     """Values by dotted key. With a budget, the search starts from their combinations, and from the scenario's values of
     the rates that are not listed. Without one, no entry gets more trials than this grid has."""
@@ -55,7 +55,11 @@ class Tuning:
         """Check that there is something to try, and that the metric can rank the trials."""
         if read_budget(self) is None and not self.grid:
             yield "grid", "is empty; list the values to try, or write `budget: auto` for a search"
-        if self.search not in (None, "climb") and (self.budget == "auto" or self.until is not None or self.momentum):
+        if self.search not in (None, *SEARCHES):
+            problem = "has been removed" if self.search == "race" else "is unknown"
+            remedy = f"remove this key to get the default search, or choose from {', '.join(SEARCHES)}"
+            yield "search", f"the search {self.search!r} {problem}; {remedy}"
+        elif self.search not in (None, "climb") and (self.budget == "auto" or self.until is not None or self.momentum):
             yield (
                 "search",
                 f"{self.search} cannot do `budget: auto`, `until` or `momentum`; remove it, or give a budget alone",

@@ -161,7 +161,7 @@ def phase(
         for (column, row), setting in settings.items()
         for seed in seeds
     ]
-    with lock_study_folder(out, f"phase-{slugify(scenario.name)}", plan, initial_runs=plan) as folder:
+    with lock_study_folder(out, f"phase-{slugify(scenario.name)}", plan) as folder:
         runner = StudyRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
         results = _run_stage(runner, plan, "trajectories")
         tags = dict(zip(rules, build_strategy_labels(list(rules.values())), strict=True))

@@ -16,7 +16,6 @@ from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
 from fedsim.metrics.registry import MAIN_METRICS
@@ -121,7 +120,7 @@ class SearchTrialScorer:
         if any(run.exit_code for run in runs):
             return SearchTrialScore(None, {})
         if self.metric is None:
-            self.metric = choose_search_metric(runs[:1], _read_behaviors(runs[0]))
+            self.metric = choose_search_metric(runs[:1])
         self.catalog = read_catalog(run.summary for run in runs)
         if any(is_undefined(self.metric, run.summary) for run in runs):
             return SearchTrialScore(nan, {}, is_undefined=True)
@@ -294,8 +293,3 @@ def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: Sea
         study.tell(trial, state=TrialState.PRUNED if score.curve else TrialState.FAIL)
 
 
-def _read_behaviors(run: RunResult) -> Behaviors:
-    try:
-        return RunMetadata.read(run.folder).behaviors
-    except METADATA_ERRORS:
-        return CURRENT

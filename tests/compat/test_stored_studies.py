@@ -1,101 +1,146 @@
-"""Repeating a study that a release stored trains nothing again."""
-
-from __future__ import annotations
+"""A repeated study trains the runs of another release again, keeps them, and ranks only the new ones."""
 
 import json
 import shutil
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
+import numpy as np
+import pandas as pd
 import pytest
 
 import fedsim
 from fedsim.analysis.cards.files import read_card_json
 from fedsim.cli import main
-from fedsim.run_folder.metadata import RunMetadata
+from fedsim.run_folder.state import read_run_id
+from fedsim.study.execution.stored_runs import OUTDATED
 from tests.compat.freeze import list_releases
-from tests.compat.test_stored_runs import is_bitwise
 from tests.engine.matrix import full_except
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
-Unpack = Callable[[str], Path]
 VERSIONS = list_releases()
-each_release = pytest.mark.parametrize("release", VERSIONS)
 
 
-@pytest.fixture(autouse=True)
-def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Drawing takes longer than everything else here."""
-    monkeypatch.setattr("fedsim.study.comparison.compare.write_comparison_files", lambda found: None)
+@pytest.fixture
+def studies_train_their_own_runs():
+    """Let studies copy each other's runs, as they do outside the tests."""
 
 
-def run_ids() -> dict[Path, str]:
-    return {path.parent: RunMetadata.read(path.parent).run for path in Path("runs").glob("*/*/.run.json")}
+def read_runs(study):
+    """Return the content of the files of a study's runs and trials."""
+    folders = [path.parent for path in study.rglob(".run.json")]
+    return {path: path.read_bytes() for folder in folders for path in folder.rglob("*") if path.is_file()}
 
 
-def compare(**options: Any) -> list[bool]:
-    """Repeat the stored comparison, and return for each run whether it was recognized."""
-    found = fedsim.compare("compare.yaml", **{"seeds": 2, "parallel": 1} | options)
-    assert all(entry.outcome.status == "completed" for entry in found.entries)
-    return [entry.outcome.was_reused for entry in found.entries]
+def list_ids(outcomes):
+    return {outcome.summary["run"] for outcome in outcomes}
 
 
-@each_release
-def test_a_repeated_study_finds_its_folder_and_its_runs(release: str, unpack: Unpack) -> None:
-    unpack(release)
-    before = run_ids()
-    for _ in range(2):
-        assert compare() == [True] * 4
-        points = fedsim.sweep("sweep.yaml", parallel=1).points
-        assert [point.outcome is not None and point.outcome.was_reused for point in points] == [True] * 2
-    assert run_ids() == before
+def list_counted(study):
+    return {*fedsim.load(study).run}
 
 
-@each_release
-def test_an_interrupted_study_continues(release: str, unpack: Unpack) -> None:
-    unpack(release)
-    (study,) = Path("runs").glob("compare-compare-*")
-    (killed,), (not_started,) = study.glob("fedavg-seed4-*"), study.glob("fedstale-*-seed4-*")
-    shutil.rmtree(not_started)
-    shutil.rmtree(killed / "checkpoints/round-00000004")
-    for path in (killed / "summary.json", study / "comparison.json"):
-        path.unlink()
-    before = run_ids()
-    assert compare() == [True, True, False, False]
-    assert before.items() < run_ids().items()
-    assert compare() == [True] * 4
+def compare(file="compare.yaml", **options):
+    return [entry.outcome for entry in fedsim.compare(file, **{"seeds": 2, "parallel": 1} | options).entries]
 
 
+def sweep(**options):
+    return [point.outcome for point in fedsim.sweep("sweep.yaml", parallel=1, **options).points]
+
+
+@pytest.mark.parametrize("repeat", [compare, sweep])
 @pytest.mark.parametrize("release", full_except(VERSIONS, VERSIONS[0], VERSIONS[-1]))
-def test_other_settings_are_another_study(release: str, unpack: Unpack) -> None:
+def test_a_repeated_study_keeps_its_runs_and_counts_only_the_new_ones(release, repeat, unpack, caplog):
     unpack(release)
+    (study,) = Path("runs").glob(f"{repeat.__name__}-{repeat.__name__}-*")
+    stored = read_runs(study)
+    assert list_counted(study) == {read_run_id(path.parent) for path in study.glob("*/.run.json")}
+
+    new = repeat(out=study)
+    assert OUTDATED in caplog.text
+    assert {(outcome.status, outcome.was_reused) for outcome in new} == {("completed", False)}
+    assert list_counted(study) == list_ids(new)
+    assert stored.items() < read_runs(study).items()
+
+    caplog.clear()
+    assert list_ids(repeat(out=study)) == list_ids(new)
+    assert OUTDATED not in caplog.text
+
+
+def test_a_study_whose_default_folder_has_another_name_leaves_the_stored_one_whole(unpack, caplog):
+    unpack("0.1")
     (study,) = Path("runs").glob("compare-compare-*")
-    assert compare(seeds=1) == [False] * 2
-    assert compare(seeds=3, out=study) == [True] * 4 + [False] * 2
-    assert compare(seeds=1, out=study, client__lr=0.25) == [False] * 2
-    assert compare(seeds=1, out=study, client__clip_norm=0.25) == [False] * 2  # Release 0.1 had no such key.
+    counted = list_counted(study)
+    assert not any(outcome.was_reused for outcome in compare())
+    assert f"{study}: its runs are not reused" in caplog.text
+    assert list_counted(study) == counted
 
 
-def test_a_study_of_networks_is_reused_although_new_runs_have_another_kernel(unpack: Unpack) -> None:
-    unpack("0.4")
-    before = run_ids()
-    assert [entry.outcome.was_reused for entry in fedsim.compare("networks.yaml", seeds=1).entries] == [True] * 2
-    assert run_ids() == before
+def test_no_outdated_run_is_copied_resumed_or_overwritten(unpack):
+    unpack(VERSIONS[-1])
+    (study,) = Path("runs").glob("compare-compare-*")
+    assert not any(outcome.was_reused for outcome in compare(out="runs/other", seeds=1))
+    (killed,) = study.glob("fedavg-seed4-*")
+    (killed / "summary.json").unlink()
+    stored = read_runs(study)
+    for overwrite in (False, True):
+        compare(out=study, overwrite=overwrite)
+        assert stored.items() < read_runs(study).items()
 
 
-def test_a_run_with_a_corrected_result_is_trained_again_with_a_reason(unpack: Unpack) -> None:
-    unpack("0.2")
-    Path("runs/study").mkdir()
-    shutil.move("runs/fednova", "runs/study/seed-3-0123abcd")
-    (point,) = fedsim.sweep("fednova.yaml", sweep={"seed": [3]}, out="runs/study", parallel=1).points
-    assert point.outcome is not None
-    assert not point.outcome.was_reused
-    assert "FedNova" in point.outcome.rerun_reason
+def test_a_refused_study_leaves_the_stored_runs_counted(unpack, monkeypatch):
+    def refuse(*_):
+        raise fedsim.ScenarioError("the data do not fit")
+
+    unpack(VERSIONS[-1])
+    (study,) = Path("runs").glob("compare-compare-*")
+    counted = list_counted(study)
+    monkeypatch.setattr("fedsim.study.comparison.compare.validate_runs_in_worker", refuse)
+    with pytest.raises(fedsim.ScenarioError):
+        compare(out=study)
+    assert list_counted(study) == counted
 
 
-def test_the_record_of_a_tuned_card_replaces_its_runs(unpack: Unpack) -> None:
+@pytest.mark.parametrize("release", full_except(VERSIONS[VERSIONS.index("0.6") :], "0.10"))
+def test_a_tuned_study_is_tuned_again_whatever_its_search_was(release, unpack):
+    study = unpack(release) / "finished/tuned"
+    stored = read_runs(study)
+    trials = {read_run_id(path.parent) for path in study.glob("tuning/*/.run.json")}
+    assert trials
+    found = fedsim.compare("tuned.yaml", seeds=1, parallel=1, out=study)
+    assert trials.isdisjoint(run for point in found.tuning.grid_points for run in point.run_ids)
+    assert list_counted(study) == list_ids(entry.outcome for entry in found.entries)
+    assert stored.items() < read_runs(study).items()
+
+
+def test_runs_whose_held_out_clients_shaped_the_scaling_leave_the_table(tmp_path, monkeypatch, capsys, caplog):
+    monkeypatch.chdir(tmp_path)
+    rows = pd.DataFrame({"a": np.random.default_rng(0).normal(size=80), "site": np.arange(80) % 8})
+    rows.assign(label=(rows.a > 0).astype(int)).to_csv("rows.csv", index=False)
+    scenario = {
+        "name": "toy",
+        "rounds": 2,
+        "data": {"dataset": "table", "path": "rows.csv", "label": "label", "client": "site", "normalise": "channel"},
+        "model": "linear",
+        "evaluate": {"clients": "all", "held_out": 0.25},
+        "compare": ["fedavg", "fedau"],
+        "engine": {"kind": "serial", "nodes": 1},
+    }
+    for outcome in compare(scenario, seeds=1, out="study"):
+        path = outcome.folder / ".run.json"
+        record = {key: value for key, value in json.loads(path.read_text()).items() if key != "results_version"}
+        path.write_text(json.dumps(record | {"format": 10, "first_format": 10}))
+
+    # The old run of the method that is not repeated must not be ranked against the new one.
+    (new,) = compare(scenario | {"compare": ["fedavg"]}, seeds=1, out="study")
+    assert (new.was_reused, new.rerun_reason) == (False, OUTDATED)
+    assert "2 stored runs" in caplog.text
+    capsys.readouterr()
+    assert main(["table", "study"]) == 0
+    assert "FedAU" not in capsys.readouterr().out
+
+
+def test_the_record_of_a_tuned_card_replaces_its_runs(unpack):
     unpack("0.5")
     shutil.rmtree("runs")
     record = Path("card.jsonl").read_bytes()
@@ -103,36 +148,3 @@ def test_the_record_of_a_tuned_card_replaces_its_runs(unpack: Unpack) -> None:
     assert list(Path("again").rglob("params.npz")) == []
     assert Path("card.jsonl").read_bytes() == record
     assert read_card_json(Path("again"))["title"] == "A small card"
-
-
-@pytest.mark.usefixtures("quick_studies")
-@pytest.mark.parametrize("release", full_except(["0.6", "0.7", "0.8", "0.9", "0.10", "0.11"], "0.6", "0.10", "0.11"))
-def test_an_interrupted_tuning_continues_with_the_trials_of_its_release(release, unpack: Unpack) -> None:
-    def read_runs(study, pattern, field):
-        return sorted(json.loads(path.read_text())[field] for path in study.glob(pattern))
-
-    finished = unpack(release) / "finished/tuned"
-    (study,) = Path("runs").glob("compare-tuned-*")
-    before = read_runs(study, "tuning/*/.run.json", "run")
-    assert before
-    assert not read_runs(study, "*/.run.json", "run")
-
-    fedsim.compare("tuned.yaml", seeds=2, parallel=1)
-
-    assert list(Path("runs").glob("compare-tuned-*")) == [study]
-    assert set(before) < set(read_runs(study, "tuning/*/.run.json", "run"))
-    for pattern in ("tuning/*/summary.json", "*/summary.json"):
-        assert read_runs(study, pattern, "scenario_hash") == read_runs(finished, pattern, "scenario_hash")
-        if is_bitwise("tuned"):
-            assert read_runs(study, pattern, "params_sha256") == read_runs(finished, pattern, "params_sha256")
-    for pattern in ("tuning/*/.run.json", "*/.run.json"):
-        assert read_runs(study, pattern, "first_format") == read_runs(finished, pattern, "first_format")
-
-
-@pytest.mark.usefixtures("quick_studies")
-def test_a_study_whose_trials_were_deleted_keeps_its_tuning_and_says_so(unpack, caplog):
-    study = unpack("0.6") / "finished/tuned"
-    shutil.rmtree(study / "tuning")
-    found = fedsim.compare("tuned.yaml", seeds=2, parallel=1, out=study)
-    assert {entry.outcome.was_reused for entry in found.entries} == {True}
-    assert "release 0.6" in caplog.text

@@ -31,13 +31,12 @@ def assert_counted(summaries):
         assert {*frame.run} == {summary["run"] for summary in summaries}
 
 
-def test_a_run_with_a_corrected_fault_is_not_counted_beside_its_replacement(command, service):
-    scenario = SCENARIO | {"devices": {"steps_per_s": 2, "invite": 2}}
-    old = compare(scenario)[0]
+def test_an_outdated_run_is_not_counted_beside_its_replacement(command, service):
+    old = compare(SCENARIO)[0]
     for path in Path("runs/study").glob("*/.run.json"):
-        path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 6, "first_format": 6}))
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"results_version": 0}))
     for overwrite in (False, True):
-        assert_counted(compare(scenario, overwrite=overwrite))
+        assert_counted(compare(SCENARIO, overwrite=overwrite))
     assert {*fedsim.load(old["folder"]).run} == {*fedsim.load("runs", runs=[old["run"]]).run} == {old["run"]}
     command("sync", "runs", "--service", service[1])
     shutil.rmtree("runs")

@@ -11,7 +11,7 @@ from benchmarks import tuning_replay
 from benchmarks.report import RESULTS
 from benchmarks.tuning_replay import HELD_OUT, THREE_KEYS, measure, measure_power, run_search
 from fedsim.analysis.results.tuning_margin import fit_scores
-from fedsim.scenario.tuning import SearchName
+from fedsim.scenario.tuning import SEARCHES
 from fedsim.study.tuning import searches
 from fedsim.study.tuning.searches.climb import MAX_SEEDS, Climb
 from fedsim.study.tuning.searches.search import load_search
@@ -47,7 +47,7 @@ def hill(client=0, server=0, noise=0.0):
 def test_every_name_is_a_file_with_a_search():
     files = {path.stem for path in Path(searches.__file__).parent.glob("*.py")}
     names = files - {"__init__", "search", "space", "marks", "closing"}
-    assert {load_search(name).name for name in names} == {"grid", *get_args(SearchName)}
+    assert {load_search(name).name for name in names} == {"grid", *SEARCHES}
 
 
 @pytest.mark.parametrize("best", [(0, 0), (0, 1), (3, 0), (-3, 0), (-3, 3), (2, -2), (0, -3)])
@@ -162,16 +162,9 @@ def test_the_fit_is_that_of_least_squares():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [HELD_OUT, pytest.param(THREE_KEYS, marks=pytest.mark.full)])
-def test_on_recorded_runs_it_loses_less_than_the_race_and_seldom_beats_itself(part):
-    for budget in 12, 24:
-        climbed, raced = measure(part, "climb", budget), measure(part, "race", budget)
-        assert climbed.loss <= 0.9 * raced.loss
-        # With three keys and 24 runs, the race's margin is too small: it leaves 13 % of false verdicts.
-        if (part, budget) == (THREE_KEYS, 24):
-            assert 0.7 * raced.margin < climbed.margin < raced.margin
-        else:
-            assert climbed.margin <= 0.7 * raced.margin
-        assert climbed.loss_from_good_start <= raced.loss_from_good_start + 0.2
+def test_on_recorded_runs_it_loses_less_than_the_pattern_search_and_seldom_beats_itself(part):
+    climbed, pattern = measure(part, "climb", 24), measure(part, "pattern", 24)
+    assert climbed.loss <= 0.9 * pattern.loss
     for budget, most in {8: 0.12, 12: 0.08, 24: 0.08, 36: 0.08}.items():
         assert measure(part, "climb", budget).false_verdicts <= most
 

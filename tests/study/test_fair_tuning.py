@@ -215,27 +215,8 @@ def test_a_choice_at_chance_has_its_own_verdict(tmp_path):
     assert compare(tmp_path, tune={"grid": {"client.lr": [1e-6]}}).tuning.get_verdict("fedavg") == "did not learn"
 
 
-def test_a_stored_study_keeps_its_rules_until_the_user_asks_for_others(tmp_path, caplog):
-    (tmp_path / "tuning").mkdir()
-    (tmp_path / ".tuning.json").write_text('{"format": 1, "release": "0.5", "search": "pattern"}')
-    entries = [{"name": "other", "strategy": "fedstale"}, {"name": "fedstale", "beta": 0.5}]
-    tune = {"grid": {"strategy.beta": [0.9]}}
-    kept = compare(tmp_path, compare=entries, tune=tune).tuning
-    assert ([*kept.best_settings_by_method], len(kept.caveats)) == (["other", "fedstale"], 1)
-    assert "release 0.5" in caplog.text
-    caplog.clear()
-    anew = compare(tmp_path, compare=entries, tune=tune | {"search": "race"}).tuning
-    assert ([*anew.best_settings_by_method], anew.caveats) == (["other"], ())
-    assert str(tmp_path) in caplog.text
 
 
-def test_a_study_tuned_by_flags_is_not_advised_to_change_a_section(tmp_path, caplog):
-    (tmp_path / "tuning").mkdir()
-    (tmp_path / ".tuning.json").write_text('{"format": 1, "release": "0.6", "search": "pattern"}')
-    scenario = {key: value for key, value in STUDY.items() if key != "tune"}
-    fedsim.compare(scenario, seeds=1, parallel=1, out=tmp_path, tune=["client.lr=0.1"], tune_seeds=1)
-    assert "release 0.6" in caplog.text
-    assert "tune.search" not in caplog.text
 
 
 @pytest.mark.full

@@ -8,7 +8,6 @@ import fedsim
 from fedsim.scenario import from_dict
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.tuning.planning import build_tuning_grid
-from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
 from tests.plugins.test_every_hook import BASE
 
@@ -30,8 +29,8 @@ class Reads(Gossip):
         return gradient / self.cutoff
 
 
-def is_tuned(strategy, axes, release=None):
-    request = continue_as(HyperparameterTuningOptions(axes, search="race"), StoredTuning(release))
+def is_tuned(strategy, axes):
+    request = HyperparameterTuningOptions(axes)
     grid = build_tuning_grid(request, {"it": from_dict(BASE | {"strategy": strategy})}, {"it": ()}, [0])
     assert bool(grid.planned_runs) != bool(grid.skip_reasons)
     return bool(grid.planned_runs)
@@ -58,10 +57,6 @@ def test_another_tuned_key_can_give_an_option_an_effect():
     assert is_tuned("gossip", CUTOFF | {"strategy.balance": ("none", "intervals")})
 
 
-@pytest.mark.parametrize("release", ["0.7", "0.8"])
-def test_a_stored_study_keeps_its_trials(release):
-    assert is_tuned("fedavg", CUTOFF, release)
-    assert is_tuned("gossip", CUTOFF, release) == (release == "0.8")
 
 
 @pytest.mark.slow

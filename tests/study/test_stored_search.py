@@ -1,4 +1,4 @@
-"""A study or a card continues with the search that it began with."""
+"""A repeated search reuses its trials, and a card continues with the search of its records."""
 
 import json
 from pathlib import Path
@@ -45,19 +45,8 @@ def list_trials(study):
     return {run for point in study.tuning.grid_points for run in point.run_ids}
 
 
-def read_search(folder):
-    return json.loads(Path(folder, ".tuning.json").read_text())["search"]
 
 
-@pytest.mark.parametrize(
-    ("search", "out"), full_except([("pattern", "study"), ("race", None), ("pattern", None), (None, None)], 0, 1)
-)
-def test_a_study_keeps_its_search_without_the_key(search, out):
-    first = compare(out, search=search)
-    again = compare(out)
-    assert (again.folder, list_trials(again)) == (first.folder, list_trials(first))
-    assert read_search(again.folder) == (search or "climb")
-    assert again.tuning.margins["fedavg"] >= 0
 
 
 def test_a_larger_budget_reuses_every_trial():
@@ -66,24 +55,15 @@ def test_a_larger_budget_reuses_every_trial():
 
 def test_a_fixed_grid_has_no_margin_and_a_later_budget_climbs():
     assert compare("study", budget=None, grid={"client.lr": [0.1, 0.2]}).tuning.margins == {"fedavg": None}
-    assert read_search(compare("study", budget=3).folder) == "climb"
+    assert compare("study").tuning.margins["fedavg"] >= 0
 
 
-def test_a_damaged_note_is_named_with_the_search_that_continues(caplog):
-    note = compare("study", budget=1, search="pattern").folder / ".tuning.json"
-    assert ".tuning.json" not in caplog.text
-    note.write_text(note.read_text()[:5])
-    compare("study", budget=1)
-    (warning,) = (text for text in caplog.messages if ".tuning.json" in text)
-    assert "climb" in warning
 
 
-def test_an_unknown_stored_search_is_refused():
-    note = compare("study", budget=1).folder / ".tuning.json"
-    note.write_text(note.read_text().replace("climb", "anneal"))
-    with pytest.raises(ScenarioError, match=r"tune\.search.*anneal"):
-        compare("study", budget=1)
-    assert read_search("study") == "anneal"
+@pytest.mark.parametrize(("search", "problem"), [("race", "removed"), ("anneal", "unknown")])
+def test_a_search_that_fedsim_lacks_is_refused_with_the_remedy(search, problem):
+    with pytest.raises(ScenarioError, match=rf"tune\.search.*{search}.*{problem}.*remove this key"):
+        compare(search=search)
 
 
 def test_the_records_of_a_card_keep_its_search_in_another_folder(monkeypatch):
@@ -91,7 +71,6 @@ def test_the_records_of_a_card_keep_its_search_in_another_folder(monkeypatch):
     for out, tune in {"first": {"search": "pattern"}, "second": {}}.items():
         Path("card.yaml").write_text(yaml.safe_dump(STUDY | {"card": CARD, "tune": {"budget": 8, **tune}}))
         reproduce("card.yaml", out=out, record="card.jsonl", parallel=1)
-    assert read_search("second") == "pattern"
     assert not [*Path("second").rglob("params.npz")]
 
 

@@ -84,7 +84,7 @@ class Fragile(FedAvg):
 
 
 @pytest.mark.parametrize(
-    "tune", full_except([{}, {"budget": 4}, {"budget": 4, "search": "race"}], 1), ids=["grid", "climb", "race"]
+    "tune", full_except([{}, {"budget": 4}, {"budget": 4, "search": "pattern"}], 1), ids=["grid", "climb", "pattern"]
 )
 def test_a_first_trial_that_fails_is_shown_as_failed(tune):
     seen = []

@@ -76,7 +76,7 @@ def read_tuned_metric():
     return json.loads(Path("out/comparison.json").read_text())["tuning"]["metric"]
 
 
-def test_tuning_follows_the_main_metric_unless_it_names_or_has_stored_another():
+def test_tuning_follows_the_main_metric_unless_it_names_another():
     options = ("--seeds=1", "--tune=client.lr=0.3", "--tune-seeds=1")
     assert "Result of 1 seed: test accuracy" in study("compare", WITH_GOSSIP, *options)
     assert read_tuned_metric() == "test_accuracy"
@@ -85,13 +85,6 @@ def test_tuning_follows_the_main_metric_unless_it_names_or_has_stored_another():
     for more in (["--metric=test_loss", "--tune-metric=test_accuracy"], ["--metric=train_loss"]):
         study("compare", WITH_GOSSIP, *options, *more)
         assert read_tuned_metric() == "test_accuracy"
-    # Release 0.9 wrote the same note without this key.
-    note = json.loads(Path("out/.tuning.json").read_text())
-    del note["written_by"]
-    Path("out/.tuning.json").write_text(json.dumps(note))
-    for _ in range(2):
-        study("compare", WITH_GOSSIP, *options)
-        assert read_tuned_metric() == "personal_accuracy_mean"
 
 
 @pytest.mark.parametrize(

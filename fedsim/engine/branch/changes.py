@@ -10,7 +10,6 @@ from hashlib import sha256
 from typing import Any, Literal
 
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_age import read_max_update_age
@@ -138,7 +137,7 @@ def explain_idle_change(branch: Scenario, key: str) -> str | None:
     """Return why a key would have no effect in an ordinary run either, or None. The branch follows it as that would."""
     if key in ("strategy.f", "strategy.inner.f") and not read_traits(branch.strategy.rule).needs_f:
         return "it has no effect, because neither the rule nor a pre-aggregation uses it"
-    return explain_idle_option(branch, key, (), Behaviors())
+    return explain_idle_option(branch, key, ())
 
 
 def _list_spent_options(scenario: Scenario, round: int) -> dict[str, str]:

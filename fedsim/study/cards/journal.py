@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,12 +13,15 @@ from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun, pluralize
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.sinks.console import format_duration
+from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario.card import Card
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.serialization import dump
+from fedsim.scenario.tuning import SEARCHES
 from fedsim.study.cards.progress import Progress
 from fedsim.study.cards.provenance import DataHashes, describe_run, hash_protocol
 from fedsim.study.execution.run_execution import ExecutableRun, PlannedRun, SequentialScenarioRunner
+from fedsim.study.execution.stored_runs import find_outdated_runs
 from fedsim.system.signals import get_stop_signals
 from fedsim.system.versions import read_commit
 
@@ -54,6 +57,12 @@ class Part:
         return has_seed and run.entry in self.entries and run.setting in self.settings
 
 
+def find_recorded_search(files: Iterable[Path]) -> str | None:
+    """Return the search whose trials are in files of records, if fedsim has it."""
+    names = (record.summary.get("search") for file in files for record in read_records(file).values())
+    return next((name for name in names if name in SEARCHES), None)
+
+
 class CardJournal:
     """The `Journal` of `fedsim reproduce`. Every finished run is recorded in the output folder, and in `file`.
 
@@ -73,8 +82,11 @@ class CardJournal:
         self._loader = SequentialScenarioRunner(get_stop_signals())
         self._commit = read_commit()
         self._files = {path: read_records(path) for path in (folder / RECORDS_FILE, file) if path is not None}
-        self._own = self._files[folder / RECORDS_FILE]
         self._quotable = {} if file is None else dict(self._files[file])
+        outdated = {*find_outdated_runs(folder).values(), *find_outdated_runs(folder / TUNING_FOLDER).values()}
+        own = self._files[folder / RECORDS_FILE].items()
+        self._own = {key: record for key, record in own if record.summary["run"] not in outdated}
+        self._files[folder / RECORDS_FILE] = self._own
         self._file = file
         self._shipped: dict[RecordKey, RunRecord] = {}
 

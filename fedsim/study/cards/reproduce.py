@@ -44,7 +44,7 @@ from fedsim.study.cards.added_methods import (
     mark_oracles,
     scale_server_rates,
 )
-from fedsim.study.cards.journal import CardJournal, Part
+from fedsim.study.cards.journal import CardJournal, Part, find_recorded_search
 from fedsim.study.cards.provenance import DataHashes
 from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
 from fedsim.study.cards.recorded_runs import keep_recorded_runs, note_earlier_tuning
@@ -59,7 +59,6 @@ from fedsim.study.comparison.seeds import resolve_seeds
 from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label
 from fedsim.study.execution.run_execution import open_study_folder
 from fedsim.study.execution.runner import StudyRunner
-from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as, find_stored_tuning
 from fedsim.study.tuning.tuning_options import (
     HyperparameterTuningOptions,
     combine_grids,
@@ -274,8 +273,8 @@ def reproduce(
     folder = Path("runs", "cards", default_name) if out is None else resolve_path(out)
     file = None if record is None else resolve_path(record)
     shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
-    stored = find_stored_tuning(folder, filter(None, [folder / RECORDS_FILE, file, shipped]))
-    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, stored=stored, baseline=baseline)
+    search = find_recorded_search(filter(None, [file, shipped]))
+    study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, search=search, baseline=baseline)
     if added and is_held_out_score(card.shown_columns[0]):
         # Tables and figures then show the metric of the verdict.
         study = replace(study, metric=card.shown_columns[0])
@@ -351,12 +350,12 @@ def plan_card(
     added: Sequence[str] = (),
     tune: Sequence[str] = (),
     overrides: Overrides = (),
-    stored: StoredTuning | None = None,
+    search: str | None = None,
     baseline: str | None = None,
 ) -> ComparisonPlan:
     """Return the comparison that a card runs. The entries in `added` try the grid in `tune`.
 
-    `stored` is the tuning that the card continues.
+    `search` is that of the card's records, with which it continues unless it names another.
     """
     request = _plan_tuning(scenario, added, tune, _list_keys(overrides))
     card = _get_scenario_card(scenario)
@@ -365,7 +364,7 @@ def plan_card(
         resolve_seeds((scenario.seeds or card.seeds) if seeds is None else seeds, scenario.seed),
         baseline or card.baseline,
         None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
-        request and continue_as(request, stored or StoredTuning()),
+        request and replace(request, search=request.search or search),
         loads_data=True,
     )
 

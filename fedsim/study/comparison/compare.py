@@ -25,7 +25,6 @@ from fedsim.analysis.results.study_plan import Design, PlanEntry, read_plan, wri
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin, summarize_tuning
 from fedsim.core import ScenarioError, Strategy
-from fedsim.core.behaviors import FORMATS, Behaviors
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.strategy_traits import read_traits
@@ -59,7 +58,6 @@ from fedsim.study.execution.run_execution import (
 )
 from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner
-from fedsim.study.execution.stored_runs import find_study_from_older_release
 from fedsim.study.execution.workers import WorkerPool, validate_runs_in_worker
 from fedsim.study.score_choice import complete_target, tune_for, warn_of_unchosen_score
 from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
@@ -72,7 +70,6 @@ from fedsim.study.tuning.optimized_metric import (
     warn_if_not_measured,
 )
 from fedsim.study.tuning.planning import TuningGrid, build_tuning_grid, free_default_options
-from fedsim.study.tuning.stored_tuning import StoredTuning, continue_as, find_stored_tuning, note_tuning
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
 from fedsim.study.tuning.tuning_runs import TuningProgress, run_searches
 from fedsim.system.signals import StopSignals, get_stop_signals
@@ -212,45 +209,19 @@ def open_comparison(
     metric: str | None = None,
 ) -> Iterator[tuple[ComparisonPlan, Path]]:
     """Plan a comparison and lock its folder, whose default name begins with the `command`."""
-    prefix = f"{command}-{slugify(scenario.name)}"
-
-    @cache
-    def plan(stored: StoredTuning) -> ComparisonPlan:
-        request = tune and continue_as(tune, stored)
-        return replace(plan_comparison(scenario, seeds, baseline, target, request, loads_data=True), metric=metric)
-
     if metric is not None:
         untuned = plan_comparison(scenario, seeds[:1], baseline, None, None)
         check_ranked_metric("--metric", metric, [run.scenario for run in untuned.list_runs()])
 
-    runs = plan(StoredTuning() if tune is None else _find_tuning(out, prefix, plan)).list_runs()
+    plan = replace(plan_comparison(scenario, seeds, baseline, target, tune, loads_data=True), metric=metric)
+    runs = plan.list_runs()
     warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
     warn_of_unused_seeds(scenario, seeds)
     warn_of_different_definitions(run.scenario for run in runs)
     if metric is None:
         warn_of_unchosen_score((run.scenario for run in runs), "--metric")
-    trials = [run for run in runs if run.trial is not None]
-    with lock_study_folder(out, prefix, runs, initial_runs=trials or None) as folder:
-        yield plan(StoredTuning() if tune is None else find_stored_tuning(folder)), folder
-
-
-def _find_tuning(out: str | Path | None, prefix: str, plan: Callable[[StoredTuning], ComparisonPlan]) -> StoredTuning:
-    """Return how this comparison's tuning began, if it has. A default folder's name depends on that."""
-    if out is not None:
-        # Opening the folder reports an invalid path.
-        with suppress(OSError, ValueError):
-            return find_stored_tuning(resolve_path(out))
-        return StoredTuning()
-    found = []
-    for folder in sorted(Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}"), key=getmtime, reverse=True):
-        stored = find_stored_tuning(folder)
-        with suppress(ScenarioError):
-            runs = plan(stored).list_runs()
-            trials = [run for run in runs if run.trial is not None]
-            has_same_name = folder.name == name_study_folder(prefix, runs)
-            if trials and (has_same_name or find_study_from_older_release([folder], trials, adds_runs=True)):
-                found.append(stored)
-    return max(found, key=lambda stored: FORMATS.get(stored.release or "", inf), default=StoredTuning())
+    with lock_study_folder(out, f"{command}-{slugify(scenario.name)}", runs) as folder:
+        yield plan, folder
 
 
 @dataclass(frozen=True)
@@ -356,8 +327,7 @@ def _run_seeds(
         # A tuned entry has shown in its trials that its data and model load.
         untried = [run for part, label, run in plan if run.scenario.seed == study.seeds[0] and not part.is_tuned(label)]
         if (
-            # These checks are this release's. A run that keeps an earlier one's rules reports its own error.
-            any(job.precedent is None for job in jobs.values())
+            jobs
             and untried
             and not validate_runs_in_worker(untried, jobs, runner.parallel, runner.signals, REPORT_LIBRARIES)
         ):
@@ -416,7 +386,7 @@ def _tune(study: ComparisonPlan, runner: StudyRunner, last: int, on_result: RunC
     if not grids:
         write_board(runner.folder, None)
         return
-    note_tuning(runner.folder, grids[0].request)
+    in_subfolder.folder.mkdir(exist_ok=True)
     for caveat in dict.fromkeys(caveat for grid in grids for caveat in grid.caveats):
         log.warning("tune: %s", caveat)
     watched = {
@@ -485,13 +455,11 @@ def _plan_setting(
     scenarios = share_metrics(_build_compared_scenarios(scenario, entries), others)
     grid = None
     if tune is not None:
-        behaviors = Behaviors.of_release(tune.release)
-        if behaviors.tunes_on_one_split:
-            scenarios = {label: splits.fix(run) for label, run in scenarios.items()}
+        scenarios = {label: splits.fix(run) for label, run in scenarios.items()}
         written = find_explicitly_set_keys(scenario, entries)
         changed = find_explicitly_set_keys(replace(scenario, origin=None), entries)
         kept = free_default_options(tune, scenarios, written, changed)
-        grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys if behaviors.keeps_named_rates else ())
+        grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys)
         caveats = [caveat for label in grid.searches for caveat in splits.list_caveats(scenarios[label])]
         caveats += [caveat for search in grid.searches.values() for caveat in search.list_caveats()]
         grid = replace(grid, setting=setting.name, caveats=tuple(dict.fromkeys(caveats)))

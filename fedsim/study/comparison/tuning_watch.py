@@ -193,11 +193,7 @@ class TuningWatch:
             return None
         so_far = replace(progress, grid=replace(progress.grid, request=request), trials=trials)
         so_far.preload_curves()
-        try:
-            return so_far.summarize()[0]
-        except (LookupError, ValueError):
-            # A race cannot conclude before it has all scores of a batch.
-            return progress.summarize()[0] if progress.trials else None
+        return so_far.summarize()[0]
 
     def _note(self, index: int, outcome: RunResult) -> None:
         point, run = self._batch[index]

@@ -46,7 +46,7 @@ from fedsim.study.execution.run_execution import (
     with_shared_results_database,
 )
 from fedsim.study.execution.run_warnings import repeat_data_warnings
-from fedsim.study.execution.stored_runs import StoredRun
+from fedsim.study.execution.stored_runs import has_same_settings, is_outdated
 
 log = logging.getLogger(__name__)
 
@@ -80,8 +80,7 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
 
 
 def _may_be_copied(job: ExecutableRun) -> bool:
-    # Only the runs of this release are copied, which have other rules than a precedent's.
-    if job.overwrite or job.precedent is not None or job.folder.exists():
+    if job.overwrite or job.folder.exists():
         return False
     scenario = job.scenario
     has_outside_checkpoints = scenario.checkpoint is not None and scenario.checkpoint.path is not None
@@ -121,12 +120,11 @@ def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
     if not is_in_study or has_lock_file(folder) or has_undelivered_events(folder):
         return False
     try:
-        stored = StoredRun(folder, RunMetadata.read(folder))
-        # An older release may have read the same input files differently.
-        if stored.has_old_folder_format or not stored.can_be_reused(planned):
+        stored = RunMetadata.read(folder)
+        if is_outdated(folder) or not has_same_settings(stored, planned):
             return False
         # Each run measures the metrics of its own study.
-        defined_in = stored.metadata.scenario["metrics"].get("defined_in") or ()
+        defined_in = stored.scenario["metrics"].get("defined_in") or ()
         if tuple(defined_in) != (planned.scenario.metrics.defined_in or ()):
             return False
         result = find_finished_run(folder, planned, or_diverged=True)

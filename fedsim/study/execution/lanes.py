@@ -71,10 +71,7 @@ def split_by_mkl_branch(jobs: JobsByIndex) -> dict[str | None, JobsByIndex]:
     """Group runs by the branch of MKL that they began with, since a process has only one. New runs are under None."""
     groups: dict[str | None, JobsByIndex] = {}
     for index, job in jobs.items():
-        if job.precedent is not None:
-            branch = job.precedent.mkl_branch
-        else:
-            branch = None if job.overwrite else MklBranches.read(job.folder).driver
+        branch = None if job.overwrite else MklBranches.read(job.folder).driver
         groups.setdefault(branch, {})[index] = job
     return groups
 

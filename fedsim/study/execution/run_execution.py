@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -16,14 +16,12 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.results.methods import name_run_folder
 from fedsim.analysis.run_result import SUCCESS_STATUSES, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
-from fedsim.core.behaviors import OLDEST_FORMAT, Behaviors
 from fedsim.core.config.input_files import (
     HashedInputFile,
     describe_input_changes,
     require_unchanged_input_files,
     resolve_path,
 )
-from fedsim.core.config.saved_scenarios import get_behaviors, loading_saved_scenario
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
@@ -34,7 +32,7 @@ from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
 from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata
+from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata, read_study_metadata
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
 from fedsim.run_folder.user_files import find_user_files, require_free_names
@@ -46,12 +44,10 @@ from fedsim.scenario import (
     Scenario,
     hash_input_files,
     replace_paths_with_hashes,
-    slugify,
+    scenario_hash,
 )
 from fedsim.scenario.default_nodes import unset_gpu_nodes
-from fedsim.scenario.hashing import list_current_and_legacy_hashes
 from fedsim.scenario.loading import use_python_objects_as_plugins
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.scenario.passwords import remember_passwords
 from fedsim.scenario.plugins import (
     list_plugins_without_source_file,
@@ -61,7 +57,6 @@ from fedsim.scenario.plugins import (
 )
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.execution.cluster.connection import keep_ray_session_open
-from fedsim.study.execution.precedent import Precedent, choose_precedent, following
 from fedsim.study.execution.run_warnings import (
     UNCOUNTED,
     RunWarning,
@@ -72,12 +67,13 @@ from fedsim.study.execution.run_warnings import (
     repeat_warnings,
 )
 from fedsim.study.execution.stored_runs import (
+    OUTDATED,
     UNHASHED_SECTIONS,
-    StoredRun,
-    find_study_from_older_release,
-    keep_stored_node_count,
-    list_stored_runs,
-    sort_stored_runs_by_label_match,
+    announce_outdated_runs,
+    announce_outdated_studies,
+    get_label,
+    has_same_settings,
+    is_outdated,
 )
 from fedsim.study.shared_metrics import warn_of_unmeasured_metrics
 from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
@@ -94,7 +90,7 @@ log = logging.getLogger(__name__)
 DATABASE_FILE = "fedsim.db"
 STUDY_OUTPUTS = ("comparison.json", "sweep.csv", "phase.csv", DATABASE_FILE, "tuning", "card.json", "runs.jsonl")
 """The files and folders that a study writes next to its run folders."""
-STUDY_STATE_FILES = (STUDY_METADATA_FILE, PLAN_FILE, ".tuning.json", ".recorded.json")
+STUDY_STATE_FILES = (STUDY_METADATA_FILE, PLAN_FILE, ".recorded.json")
 _warnings_by_files: dict[tuple[tuple[str, str], ...], list[str]] = {}
 STUDY_FORMAT = VersionedFormat("study")
 CRASH_EXIT_CODE = 1
@@ -184,7 +180,6 @@ class ExecutableRun:
     cluster_address : the address of the Ray cluster to run on, if any.
     final_folder : the folder's final path, if the results will be copied to another machine.
     is_trial : whether it is a trial of tuning.
-    precedent : the earlier release's rules by which it trains, if any.
     """
 
     scenario: Scenario
@@ -194,22 +189,6 @@ class ExecutableRun:
     cluster_address: str | None = None
     final_folder: Path | None = None
     is_trial: bool = False
-    precedent: Precedent | None = None
-
-    @classmethod
-    def from_planned_run(
-        cls, planned: PlannedRun, folder: Path, *, overwrite: bool, precedent: Precedent | None = None
-    ) -> ExecutableRun:
-        """Make a planned run ready to execute in `folder`. `precedent` is that of its study."""
-        scenario = planned.scenario if overwrite else keep_stored_node_count(folder, planned)
-        own = None if overwrite else choose_precedent(folder, scenario, precedent)
-        has_old_default = own is not None and not Behaviors.of_format(own.first_format).has_one_node_on_one_gpu
-        if has_old_default and planned.has_default_nodes and not has_scenario(folder):
-            scenario = use_node_count_of_cpu(scenario)
-        is_trial = planned.trial is not None
-        return cls(
-            scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=is_trial, precedent=own
-        )
 
 
 JobsByIndex = dict[int, ExecutableRun]
@@ -226,11 +205,7 @@ def read_summary_or_empty(folder: Path) -> Summary:
 
 
 def compute_run_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] = ()) -> str:
-    """Return a short hash of a run's settings, which is used as the suffix of the run folder's name.
-
-    Scenario keys that newer fedsim releases added are hashed only if the scenario sets them. Folders that older
-    releases created thus keep their names.
-    """
+    """Return a short hash of a run's settings, which is used as the suffix of the run folder's name."""
     settings = serialize_config_value(scenario, later=False)
     return hash_scenario_sections({key: value for key, value in settings.items() if value is not None}, inputs)
 
@@ -246,86 +221,39 @@ def hash_scenario_sections(mapping: Mapping[str, Any], inputs: Sequence[HashedIn
     return sha256(json.dumps(sections, sort_keys=True).encode()).hexdigest()[:8]
 
 
-def lock_study_folder(
-    out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, initial_runs: Sequence[PlannedRun] | None = None
-) -> AbstractContextManager[Path]:
-    """Create or reopen the output folder of a comparison or sweep, and lock it against other processes.
+def lock_study_folder(out: str | Path | None, prefix: str, plan: Sequence[PlannedRun]) -> AbstractContextManager[Path]:
+    """Open a study's folder as `open_study_folder` does. The default is `runs/<prefix>-<hash of the plan>`.
 
-    Parameters
-    ----------
-    out : the output folder. If it is None, the folder is `runs/<prefix>-<hash of the runs' settings>`, or the folder in
-        which an earlier fedsim release ran the same study.
-    prefix : the start of the default folder's name.
-    plan : the runs of the study.
-    initial_runs : the first runs of a hyperparameter search, which does not know all its runs in advance. They are used
-        to recognize a folder from an earlier release.
+    The hash ignores the content of input files, so the folder stays when the data change.
     """
-    name = name_study_folder(prefix, plan)
-    if out is None and not Path("runs", name).exists():
-        candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
-        out = find_study_from_older_release(candidates, initial_runs or plan, adds_runs=initial_runs is not None)
-    return open_study_folder(out, name)
-
-
-def name_study_folder(prefix: str, plan: Sequence[PlannedRun]) -> str:
-    """Return a study's default folder name. It ignores the content of input files, so it stays when the data change."""
     keys = " ".join(compute_run_hash(planned.scenario) for planned in plan)
-    return f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
+    name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
+    if out is None and not Path("runs", name).exists():
+        announce_outdated_studies(Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}"))
+    return open_study_folder(out, name)
 
 
 def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     """Return the output folder of each planned run, named after the run's label and a hash of its settings.
 
-    Older fedsim releases named these folders differently. If such a folder holds the same run, it is reused. A run
-    that was deleted from its database, or that has a fault that was corrected since, stays as it is, and the planned
-    run gets a folder beside it.
+    A run that is outdated, or that was deleted from its database, stays as it is, and the planned run gets a folder
+    beside it.
     """
     # Imported here, so that a worker does not wait for the database libraries.
     from fedsim.store.deleted_runs import is_deleted
     from fedsim.store.run_folders import RunFolderReader
 
-    with closing(RunFolderReader()) as reader:
-        return _choose_run_folders(parent, plan, partial(is_deleted, reader))
-
-
-def _choose_run_folders(parent: Path, plan: Sequence[PlannedRun], is_deleted: Callable[[Path], bool]) -> list[Path]:
     folders: list[Path] = []
-    for run in plan:
-        digest = compute_run_hash(run.scenario, run.inputs)
-        name = f"{slugify(run.label)}-{digest}"
-        # Until release 0.6, a long label lost its seed.
-        if not (parent / name).exists():
-            name = f"{name_run_folder(run.label)}-{digest}"
-        number = 2
-        path = parent / name
-        while path in folders or is_branch(path) or _has_corrected_fault(path, run) or is_deleted(path):
-            path = parent / f"{name}-{number}"
-            number = number + 1
-        folders.append(path)
-    missing = [index for index, path in enumerate(folders) if not path.exists()]
-    unclaimed = (
-        [run for run in list_stored_runs(parent) if run.has_old_folder_format and run.folder not in folders]
-        if missing
-        else []
-    )
-    for index in missing:
-        same = (
-            run
-            for run in sort_stored_runs_by_label_match(unclaimed, plan[index])
-            if run.can_be_reused(plan[index]) and not is_deleted(run.folder)
-        )
-        if (stored := next(same, None)) is not None:
-            folders[index] = stored.folder
-            unclaimed.remove(stored)
+    with closing(RunFolderReader()) as reader:
+        for run in plan:
+            name = f"{name_run_folder(run.label)}-{compute_run_hash(run.scenario, run.inputs)}"
+            number = 2
+            path = parent / name
+            while path in folders or is_branch(path) or is_outdated(path) or is_deleted(reader, path):
+                path = parent / f"{name}-{number}"
+                number = number + 1
+            folders.append(path)
     return folders
-
-
-def _has_corrected_fault(folder: Path, planned: PlannedRun) -> bool:
-    try:
-        metadata = RunMetadata.read(folder)
-    except METADATA_ERRORS:
-        return False
-    return bool(metadata.describe_bug_fixes_since_run(planned.scenario))
 
 
 def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = False) -> RunResult | None:
@@ -336,13 +264,10 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     InputsChangedError : the model's frozen weights have changed since the run in `folder`.
     NewerFormatError : a newer fedsim wrote the folder.
     """
-    stored = None
-    frozen = None
-    inputs = planned.inputs
-    with suppress(*METADATA_ERRORS):
-        stored = StoredRun(folder, RunMetadata.read(folder))
-        inputs = stored.adapt_inputs(inputs)
-        frozen = stored.metadata.frozen
+    try:
+        frozen = RunMetadata.read(folder).frozen
+    except METADATA_ERRORS:
+        return None
     if frozen is not None:
         _check_frozen_weights_unchanged(folder, frozen, planned)
     try:
@@ -353,36 +278,16 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     # A run that met its stopping condition is complete, even with fewer rounds.
     is_complete = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
     has_ended = (status in SUCCESS_STATUSES and is_complete) or (or_diverged and status == "diverged")
-    current, *by_name = list_current_and_legacy_hashes(keep_stored_node_count(folder, planned), inputs)
-    has_same_hash = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
+    has_same_hash = summary.get("scenario_hash") == scenario_hash(planned.scenario, planned.inputs)
     if has_ended and has_same_hash and run_used_same_plugin_objects(summary.get("run"), planned.scenario):
-        if stored is not None:
-            _warn_of_misread_logits(stored, planned, summary)
         return RunResult(folder, str(status), summary, was_reused=True)
     return None
 
 
-def _warn_of_misread_logits(stored: StoredRun, planned: PlannedRun, summary: Summary) -> None:
-    # Loading the data and the model is slow, so it is done only for runs that are known to predict tokens.
-    if stored.metadata.behaviors.finds_class_axis_of_sequences or "test_perplexity" not in summary.get("final", {}):
-        return
-    if not isinstance(planned.scenario.model, CustomModel) or isinstance(planned.scenario.model, HuggingFace):
-        return
-    from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
-    from fedsim.engine.experiment.task_choice import TaskChoice
-
-    try:
-        with loading_saved_scenario(first_format=stored.metadata.first_format):
-            data = convert_data_for_model(planned.scenario, planned.scenario.load_data())
-            lines = list(TaskChoice(planned.scenario, data).find_stored_run_warnings())
-    except FedsimError as error:  # The files may exist only on the cluster.
-        lines = [f"cannot check which axis of the logits was read as the classes: {error}"]
-    for line in lines:
-        log.warning("%s: %s", stored.folder, line)
 
 
 def split_finished_and_pending_runs(
-    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool, precedent: Precedent | None = None
+    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
 
@@ -397,7 +302,7 @@ def split_finished_and_pending_runs(
             repeat_data_warnings(folder.name, result.summary)
         else:
             require_free_names(folder, find_user_files(folder))
-            jobs[index] = ExecutableRun.from_planned_run(planned, folder, overwrite=overwrite, precedent=precedent)
+            jobs[index] = ExecutableRun(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=planned.trial is not None)
     warn_of_unmeasured_metrics([(plan[index].scenario, result.summary) for index, result in finished.items()])
     return finished, jobs
 
@@ -409,8 +314,7 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
     from fedsim.engine.run.frozen_weights import check_frozen_weights
 
     try:
-        with loading_saved_scenario():
-            experiment = build_experiment(planned.scenario, None, planned.inputs)
+        experiment = build_experiment(planned.scenario, None, planned.inputs)
     except FedsimError as error:  # The files may exist only on the cluster.
         log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
         return
@@ -418,45 +322,29 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
         log.warning("%s: %s", folder, line)
 
 
-def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
-    """Return, for each planned run, the reason why an earlier run with the same settings cannot be reused.
+def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun], outdated: Collection[Path]) -> list[str]:
+    """Return, for each planned run, why an earlier run with its label cannot be reused, such as a changed input file.
 
-    A typical reason is that an input file has changed. The reason is an empty string if there is no earlier run, or if
-    the earlier run can be reused.
+    The reason is an empty string if there is no earlier run, or if the earlier run can be reused.
     """
-    if not any(
-        run.inputs
-        or list_plugins_without_source_file(run.scenario)
-        or describe_numerical_fixes(run.scenario, OLDEST_FORMAT)
-        for run in plan
-    ):
-        return [""] * len(plan)
-    stored = list_stored_runs(parent)[::-1]
+    outdated_labels = {*map(get_label, outdated)}
+    stored: dict[str, list[RunMetadata]] = {}
+    if any(run.inputs or list_plugins_without_source_file(run.scenario) for run in plan):
+        for folder, metadata in read_study_metadata(parent):
+            if folder not in outdated:
+                stored.setdefault(get_label(folder), []).append(metadata)
 
-    def previous(planned: PlannedRun) -> RunMetadata | None:
-        # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
-        same = (run for run in stored if run.folder_name_starts_with_label(planned))
-        return next(
-            (run.metadata for run in same if run.metadata.inputs is None or run.has_same_settings_as(planned)), None
-        )
+    def explain(planned: PlannedRun) -> str:
+        label = name_run_folder(planned.label)
+        same = [metadata for metadata in stored.get(label, ()) if has_same_settings(metadata, planned)]
+        if not same:
+            return OUTDATED if label in outdated_labels else ""
+        if not run_used_same_plugin_objects(same[-1].run, planned.scenario):
+            plugins = ", ".join(list_plugins_without_source_file(planned.scenario))
+            return f"{plugins}: has no source file, so it may have changed"
+        return "; ".join(describe_input_changes(same[-1].inputs or (), planned.inputs))
 
-    return [_explain_why_run_is_repeated(previous(run), run) for run in plan]
-
-
-def _explain_why_run_is_repeated(note: RunMetadata | None, planned: PlannedRun) -> str:
-    if note is None:
-        return ""
-    if not run_used_same_plugin_objects(note.run, planned.scenario):
-        plugins = ", ".join(list_plugins_without_source_file(planned.scenario))
-        return f"{plugins}: has no source file, so it may have changed"
-    if note.inputs is None and planned.inputs:
-        return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
-    return "; ".join(
-        [
-            *describe_input_changes(note.inputs or (), planned.inputs),
-            *note.describe_bug_fixes_since_run(planned.scenario),
-        ]
-    )
+    return [explain(run) for run in plan]
 
 
 @contextmanager
@@ -476,7 +364,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     if path.is_dir():
         if has_scenario(path):
             raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
-        with suppress(*METADATA_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
+        with suppress(*METADATA_ERRORS):
             STUDY_FORMAT.upgrade(json.loads((path / STUDY_METADATA_FILE).read_bytes()), path)
         # A study that is killed right at its start leaves only these.
         others = [item for item in path.iterdir() if item.name not in (LOCK_FILE, STUDY_METADATA_FILE, PLAN_FILE)]
@@ -490,6 +378,7 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         # Workers of a killed study may still be saving.
         wait_for_folder_locks(path, SHUTDOWN_TIMEOUT_S)
         clean_up_after_killed_study(path)
+        announce_outdated_runs(path)
         atomic_write(path / STUDY_METADATA_FILE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with keep_ray_session_open(), count_warnings():
             yield path
@@ -551,7 +440,7 @@ class SequentialScenarioRunner:
         from fedsim.data.reading.table_parsing import keeping_parsed_table
 
         files = [file for file in inputs if file.key[0] == "data"]
-        cache_key = identify_data(scenario, inputs), get_behaviors()
+        cache_key = identify_data(scenario, inputs)
         if self._data is None or self._data[0] != cache_key:
             self._data = None  # Free the old data first.
             require_unchanged_input_files(files, since="since this run was planned")
@@ -600,7 +489,6 @@ class SequentialScenarioRunner:
             overwrite=job.overwrite,
             inputs=job.inputs,
             final_folder=job.final_folder,
-            precedent=job.precedent,
         )
         try:
             return (yield from attribute_steps((job.final_folder or job.folder).name, steps))
@@ -617,12 +505,11 @@ class SequentialScenarioRunner:
         overwrite: bool = False,
         inputs: Sequence[HashedInputFile] | None = None,
         final_folder: Path | None = None,
-        precedent: Precedent | None = None,
     ) -> Suspendable[RunResult]:
         """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
         try:
             hashed_inputs = hash_input_files(scenario) if inputs is None else inputs
-            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder, precedent)
+            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
                 self._close_ray_session()  # The next run opens a new session.
@@ -640,17 +527,11 @@ class SequentialScenarioRunner:
         overwrite: bool,
         inputs: Sequence[HashedInputFile],
         final_folder: Path | None,
-        precedent: Precedent | None,
     ) -> Suspendable[Run]:
-        from fedsim.clients import mkl
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
         remember_passwords(scenario)
-        if precedent is not None:
-            # This must precede the first computation, which fixes the branch for the whole process.
-            mkl.fix_branch(precedent.mkl_branch)
-        with following(precedent):
-            data = self.load_data(scenario, inputs)
+        data = self.load_data(scenario, inputs)
         common: Any = {
             "signals": self._signals,
             "data": data,
@@ -674,8 +555,6 @@ class SequentialScenarioRunner:
                 pass  # There is nothing to resume, so start from round 1.
         scenario = with_shared_results_database(scenario, folder)
         exists |= was_cut_off_at_start(folder)
-        if precedent is not None:
-            common |= {"first_format": precedent.first_format, "stored_branches": MklBranches(precedent.mkl_branch)}
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
             session.data_warnings = self._data_texts

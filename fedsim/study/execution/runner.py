@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
-from fedsim.core.behaviors import RELEASES
 from fedsim.metrics.limits import read_limits
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario.sections import get_requested_device
@@ -17,7 +16,6 @@ from fedsim.study.cards.progress import Kind
 from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.copied_runs import copy_finished_runs
 from fedsim.study.execution.forking import count_worker_processes
-from fedsim.study.execution.precedent import Precedent, find_precedent
 from fedsim.study.execution.run_execution import (
     ExecutableRun,
     JobsByIndex,
@@ -26,7 +24,7 @@ from fedsim.study.execution.run_execution import (
     split_finished_and_pending_runs,
 )
 from fedsim.study.execution.run_warnings import report_limits
-from fedsim.study.execution.stored_runs import note_replaced_runs
+from fedsim.study.execution.stored_runs import find_outdated_runs, note_replaced_runs
 from fedsim.study.execution.workers import WorkerPool, run_study_jobs
 from fedsim.system.signals import StopSignals
 
@@ -61,8 +59,8 @@ class StudyRunner:
     journal: Journal | None = None
     progress: StudyProgress | None = None
     pool: WorkerPool | None = None
-    _precedents: list[Precedent | None] = field(default_factory=list, repr=False)
-    """Holds one item after the first batch. The copies that `replace` makes share the list."""
+    _outdated: dict[Path, dict[Path, str]] = field(default_factory=dict, repr=False)
+    """The outdated runs in each folder, which its first batch looks up. The copies that `replace` makes share it."""
 
     def run(
         self,
@@ -74,10 +72,11 @@ class StudyRunner:
 
         `on_start` gets the finished and the pending runs by index, and `on_result` gets each pending run when it ends.
         """
-        reasons = explain_why_runs_are_repeated(self.folder, plan)
-        results, jobs = split_finished_and_pending_runs(
-            self.folder, plan, overwrite=self.overwrite, precedent=self._find_precedent(plan)
-        )
+        if self.folder not in self._outdated:
+            self._outdated[self.folder] = find_outdated_runs(self.folder)
+        outdated = self._outdated[self.folder]
+        reasons = explain_why_runs_are_repeated(self.folder, plan, outdated)
+        results, jobs = split_finished_and_pending_runs(self.folder, plan, overwrite=self.overwrite)
         if self.copies:
             results |= copy_finished_runs(plan, jobs)
         if self.journal is not None:
@@ -92,8 +91,9 @@ class StudyRunner:
         folders = {index: run.folder for index, run in results.items()} | {
             index: job.folder for index, job in jobs.items()
         }
-        note_replaced_runs(self.folder, {folder: plan[index] for index, folder in folders.items()})
         on_start(dict(results), jobs)
+        # A study that `on_start` refuses replaces nothing.
+        note_replaced_runs(self.folder, {folder: plan[index] for index, folder in folders.items()}, outdated.values())
         if self.progress is not None:
             for index in results:
                 self.progress.skip(_classify(plan[index]))
@@ -126,19 +126,6 @@ class StudyRunner:
                 report_limits(result.folder.name, read_limits(result.summary).values())
         return [results[index] for index in range(len(plan))]
 
-    def _find_precedent(self, plan: Sequence[PlannedRun]) -> Precedent | None:
-        """Let the first batch decide for the whole study. It may run in the subfolder of the trials."""
-        if plan and not self._precedents:
-            is_tuning = self.folder.name == TUNING_FOLDER and any(run.trial is not None for run in plan)
-            study = self.folder.parent if is_tuning else self.folder
-            precedent = None if self.overwrite else find_precedent(study, plan)
-            self._precedents.append(precedent)
-            if precedent is not None:
-                self.report(
-                    f"release {RELEASES[precedent.first_format]} began this study, so further runs keep its rules; "
-                    "for the current ones, use --overwrite or another --out"
-                )
-        return next(iter(self._precedents), None)
 
     def expecting(self, runs: Sequence[PlannedRun]) -> StudyRunner:
         """Choose the number of processes for all of a study's runs, if they come in batches too small to tell."""

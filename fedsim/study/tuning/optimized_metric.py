@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.registry import MAIN_METRICS, check_target_in_metric_range, explain_unrankable_metric
 from fedsim.metrics.validity import is_measured, is_undefined
@@ -40,12 +39,9 @@ def remove_early_stopping_target(stop: EarlyStoppingConfig | None) -> EarlyStopp
     return None if rest == EarlyStoppingConfig() else rest
 
 
-def choose_search_metric(runs: Sequence[RunResult], behaviors: Behaviors) -> str:
+def choose_search_metric(runs: Sequence[RunResult]) -> str:
     """Return the metric that a search optimizes if the user names none."""
     personal = next(filter(None, (run.main_personalization_metric for run in runs)), None)
-    if not behaviors.tunes_by_main_metric:
-        reported = {name for run in runs for name in run.final}
-        return personal or next((name for name in MAIN_METRICS if name in reported), MAIN_METRICS[0])
     main = choose_main_metric(run.summary for run in runs) or MAIN_METRICS[0]
     # As in tables, the clients' own models stand in for a global model that is not trained.
     if personal and not any(is_measured(main, run.summary) for run in runs):

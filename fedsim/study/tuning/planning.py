@@ -16,7 +16,6 @@ from typing import Annotated, Any, get_args, get_origin
 from fedsim.analysis.tuning import MOMENTUM
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
 from fedsim.data.plugin import get_split_seed_key
@@ -188,7 +187,7 @@ class TuningGrid:
         """What proposes the points of every method."""
         if self.request.aims_at_margin:
             return Closing(self.request.until)
-        return choose_search(self.request, self.request.stored_search)
+        return choose_search(self.request)
 
     def count_trials(self, label: str) -> int:
         """Return the most trials of a method, each of which takes `request.num_seeds` runs."""
@@ -313,20 +312,16 @@ def free_default_options(
     An option at its default is tuned if the request can mean nothing else: it names the entry, or no other entry
     leaves the option free.
     """
-    behaviors = Behaviors.of_release(request.release)
 
     def is_free(label: str, key: str) -> bool:
         is_written = any(_are_scenario_keys_equal_or_nested(key, own) for own in written[label])
-        is_idle = explain_idle_option(scenarios[label], key, request.axes, behaviors) is not None
+        is_idle = explain_idle_option(scenarios[label], key, request.axes) is not None
         return not (is_written or is_idle or _config_lacks_key(scenarios[label], key))
 
     unclaimed = [key for key in request.axes if not any(is_free(label, key) for label in scenarios)]
     kept = {}
     for label, keys in written.items():
-        named = [
-            key for key in request.named_keys.get(label, ()) if behaviors.keeps_named_rates or key not in request.axes
-        ]
-        freed = [*unclaimed, *named] if behaviors.keeps_written_defaults else keys
+        freed = [*unclaimed, *request.named_keys.get(label, ())]
         others = [key for key in keys if not any(_are_scenario_keys_equal_or_nested(key, free) for free in freed)]
         kept[label] = [*changed[label], *others]
     return kept
@@ -366,10 +361,9 @@ def _choose_grids(
     for label, own in request.axes_by_label.items():
         extra = {key: values for key, values in own.items() if key not in request.axes}
         _reject_untunable_keys(request, extra, {label: scenarios[label]}, skip_reasons)
-    behaviors = Behaviors.of_release(request.release)
     for label, wanted in grids.items():
         for key in wanted:
-            if reason := explain_idle_option(scenarios[label], key, wanted, behaviors):
+            if reason := explain_idle_option(scenarios[label], key, wanted):
                 skip_reasons[label, key] = reason
         grids[label] = {key: values for key, values in wanted.items() if (label, key) not in skip_reasons}
     return grids, skip_reasons

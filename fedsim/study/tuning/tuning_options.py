@@ -52,9 +52,6 @@ class HyperparameterTuningOptions:
     locations: Mapping[str, tuple[str, SourceLocation] | None] = field(default_factory=dict)
     """Where a section names each tuned key and `metric`. The empty key stands for the whole section."""
     search: str | None = None
-    release: str | None = None
-    """The earlier release that began the study, and whose rules it keeps. See `stored_tuning.py`."""
-    stored_search: str | None = None
     named_keys: Mapping[str, Collection[str]] = field(default_factory=dict)
     """The keys that the user lists for a single entry, by its label."""
     until: float | Literal["auto"] | None = None

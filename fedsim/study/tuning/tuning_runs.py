@@ -13,7 +13,6 @@ from fedsim.analysis.frames import load_runs
 from fedsim.analysis.results.run_set import get_global_model_metric
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import NOT_LEARNED, GridSearchResults, TuningCandidateResult
-from fedsim.core.behaviors import Behaviors
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.validity import is_measured, is_undefined
 from fedsim.scenario import Scenario
@@ -93,9 +92,7 @@ class TuningProgress:
     def _choose_default_metric(self, trials: Sequence[Trial]) -> str:
         # One trial of each method, so that the choice does not change while the searches go on.
         first = {trial.run.entry: trial.outcome for trial in reversed(trials) if trial.outcome.final}
-        behaviors = Behaviors.of_release(self.grid.request.release)
-        outcomes = [*first.values()] if behaviors.tunes_by_main_metric else [trial.outcome for trial in trials]
-        return choose_search_metric(outcomes, behaviors)
+        return choose_search_metric([*first.values()])
 
     @property
     def unfinished(self) -> set[str]:
@@ -139,10 +136,9 @@ class TuningProgress:
         """Return `metric`, or the method's own default if it does not report that."""
         metric = self.metric
         own = self._list_finished(label)
-        may_differ = Behaviors.of_release(self.grid.request.release).tunes_by_own_metric
         if own and self.grid.request.metric is None and not is_measured(metric, own[0].outcome.summary):
             return self._choose_default_metric(own)
-        if not may_differ or not own or any(trial.read_last(metric, 1) for trial in own):
+        if not own or any(trial.read_last(metric, 1) for trial in own):
             return metric
         return self._choose_default_metric(own)
 

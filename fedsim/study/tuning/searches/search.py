@@ -39,7 +39,7 @@ class Search(Protocol):
 
     @property
     def name(self) -> str:
-        """The name in scenarios and in stored studies."""
+        """The name in scenarios and in the records of cards."""
         return type(self).__name__.lower()
 
     def propose(self, space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
@@ -63,19 +63,9 @@ class Search(Protocol):
         return Conclusion(choice, open_axes, edge_axes, untried)
 
 
-def choose_search(request: HyperparameterTuningOptions, stored: str | None) -> Search:
-    """Return the search that a request names, or else the one with which its study began, or else the default."""
-    known = get_args(SearchName)
-    if stored not in (None, GRID, *known):
-        raise ScenarioError(
-            f"tune.search: the stored study began with the search {stored!r}, but this fedsim has only "
-            f"{', '.join(known)}; upgrade fedsim, or tune anew with another --out and no earlier records"
-        )
-    if request.budget is None:
-        return load_search(GRID)
-    if stored == GRID or request.aims_at_margin:
-        stored = None
-    return load_search(request.search or stored or DEFAULT)
+def choose_search(request: HyperparameterTuningOptions) -> Search:
+    """Return the search that a request names, or else the default."""
+    return load_search(GRID if request.budget is None else request.search or DEFAULT)
 
 
 def load_search(name: str) -> Search:
