@@ -94,9 +94,9 @@ def _pick_averaged(runs: RunSet, repeats: Iterable[Runs]) -> Runs:
     return [run for seeds in picked.values() for run in seeds.values()]
 
 
-def _find_replaced(store: Store, stored: Iterable[RecordedRun]) -> set[RecordedRun]:
+def _find_replaced(store: Store, stored: Sequence[RecordedRun]) -> set[RecordedRun]:
     """Return the runs that `fedsim table` leaves out, because a later call has trained their method anew."""
-    replaced = set()
+    replaced = {run for run in stored if run.is_replaced}
     for runs in _split((run for run in stored if run.entry), lambda run: run.row.folder.rpartition(os.sep)[0]):
         if earlier := {run for run in runs if run.entry and not run.entry.is_current and run.row.scenario}:
             kept = RunSet.from_runs(store, runs).group([METHOD, *list_axes(runs)])

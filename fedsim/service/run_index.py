@@ -21,6 +21,7 @@ from fedsim.store.search import find_trials
 
 IDS_PER_QUERY = 500
 _VERSIONS = ("run", "status", "round", "updated", "folder")
+_get_place = attrgetter("entry", "position", "is_replaced")
 _ROWS = [field.name for field in fields(RunRow) if field.name != "versions"]
 
 
@@ -80,7 +81,7 @@ class RunIndex:
             # Plans are read again, because a study can change its labels without touching a run.
             for run in sorted(RunSet(self.store, rows).runs, key=attrgetter("row.started"), reverse=True):
                 old = self._runs.get(run.row.run, run)
-                is_same = old.row is run.row and (old.entry, old.position) == (run.entry, run.position)
+                is_same = old.row is run.row and _get_place(old) == _get_place(run)
                 runs[run.row.run] = old if is_same else run
             self._runs = runs
             return runs

@@ -243,9 +243,8 @@ def sweep(
     if target is not None:
         target = complete_target(target, plan[0].scenario)
         check_ranked_metric("--target", target.metric, [run.scenario for run in plan], target.value)
-    first = None if search is None else plan
     points: list[SweepRun] = []
-    with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan, initial_runs=first) as folder:
+    with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan) as folder:
         signals = signals or get_stop_signals()
         runner = StudyRunner(folder, parallel, lanes, overwrite, signals, on_progress, allow_in_process=False)
         try:

@@ -20,7 +20,6 @@ from fedsim.core.rng import derive_rng_key
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.validity import UNDEFINED, is_undefined
-from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
@@ -291,5 +290,3 @@ def _report_trial_to_optuna(study: optuna.Study, trial: optuna.Trial, score: Sea
         study.tell(trial, sign * score.value if isfinite(score.value) else -inf)
     else:
         study.tell(trial, state=TrialState.PRUNED if score.curve else TrialState.FAIL)
-
-

@@ -132,8 +132,7 @@ from fedsim.scenario import load
 from fedsim.study.inspection.verify import verify
 
 assert Cohort.__module__ == "fedsim.core.moved" and load("sweep.yaml").client.new_key == 1
-for out in (None, "runs/current"):
-    assert all(point.outcome.recognised for point in fedsim.sweep("sweep.yaml", out=out, parallel=1).points)
+assert all(point.outcome.was_reused for point in fedsim.sweep("sweep.yaml", out="runs/current", parallel=1).points)
 for run in ("runs/plugin", "runs/current-plugin"):
     assert verify(run).differences == ()
     assert fedsim.resume(run, rounds=6).status == "completed"

@@ -1,6 +1,7 @@
 """A repeated study trains the runs of another release again, keeps them, and ranks only the new ones."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -11,10 +12,15 @@ import pytest
 import fedsim
 from fedsim.analysis.cards.files import read_card_json
 from fedsim.cli import main
+from fedsim.core import ScenarioError
 from fedsim.run_folder.state import read_run_id
+from fedsim.scenario import load
+from fedsim.service.app import create_app
+from fedsim.store.database import Store
 from fedsim.study.execution.stored_runs import OUTDATED
 from tests.compat.freeze import list_releases
 from tests.engine.matrix import full_except
+from tests.service.conftest import Client
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -90,13 +96,13 @@ def test_no_outdated_run_is_copied_resumed_or_overwritten(unpack):
 
 def test_a_refused_study_leaves_the_stored_runs_counted(unpack, monkeypatch):
     def refuse(*_):
-        raise fedsim.ScenarioError("the data do not fit")
+        raise ScenarioError("the data do not fit")
 
     unpack(VERSIONS[-1])
     (study,) = Path("runs").glob("compare-compare-*")
     counted = list_counted(study)
     monkeypatch.setattr("fedsim.study.comparison.compare.validate_runs_in_worker", refuse)
-    with pytest.raises(fedsim.ScenarioError):
+    with pytest.raises(ScenarioError):
         compare(out=study)
     assert list_counted(study) == counted
 
@@ -138,6 +144,20 @@ def test_runs_whose_held_out_clients_shaped_the_scaling_leave_the_table(tmp_path
     capsys.readouterr()
     assert main(["table", "study"]) == 0
     assert "FedAU" not in capsys.readouterr().out
+    with Store("fedsim.db") as store:
+        rows = Client(create_app(store), "localhost").get("/api/groups").json()["rows"]
+    assert sorted(row["cells"][0][0] for row in rows) == ["FedAU (replaced)", "FedAvg", "FedAvg (replaced)"]
+
+
+def test_a_run_whose_file_names_the_race_opens_and_continues(unpack):
+    unpack("0.12")
+    folder = fedsim.run("raced.yaml", out="single", tune__search="climb", checkpoint__every=2).folder
+    for name in (".run.json", "scenario.yaml"):
+        text = (folder / name).read_text()
+        assert "climb" in text
+        (folder / name).write_text(re.sub(r'(format"?: )12', r"\g<1>11", text.replace("climb", "race")))
+    assert load(folder / "scenario.yaml").tune.budget == 8
+    assert fedsim.resume(folder, rounds=5).summary["rounds"] == 5
 
 
 def test_the_record_of_a_tuned_card_replaces_its_runs(unpack):

@@ -11,13 +11,10 @@ import torch
 import fedsim
 from benchmarks.gpu_overhead import CNN
 from fedsim.cli import main
-from fedsim.core.behaviors import FORMATS
-from fedsim.core.run_files import METADATA_FILE
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.scenario import from_dict, load, override, scenario_hash
 from fedsim.study.cards.provenance import hash_protocol
 from fedsim.study.comparison.strategy_lists import replace_strategy
-from fedsim.study.execution import workers
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.inspection.verify import verify
 from tests.gpu.scenarios import run, scenario
@@ -122,19 +119,3 @@ def test_a_stored_run_that_names_no_nodes_keeps_four(monkeypatch):
         patch.setattr("fedsim.engine.run.run.choose_node_count", lambda scenario: scenario)
         folder = run(scenario(data=write_table(), engine={}, strategy="fedstale", checkpoint={"every": 3}))["folder"]
     assert fedsim.resume(folder, rounds=4).summary["engine"]["nodes"] == 4
-
-
-@pytest.mark.usefixtures("quick_studies")
-@pytest.mark.parametrize(("release", "expected"), [("0.7", [4]), ("0.8", [1, 4])])
-def test_a_study_reuses_runs_with_four_nodes_only_if_that_was_their_default(release, expected, monkeypatch):
-    monkeypatch.setattr(workers, "list_python_objects", lambda scenario: True)
-    source = scenario(engine={"device": "cuda"}, rounds=1)
-    fedsim.compare(source, ["fedavg"], 1, engine__nodes=4)
-    (path,) = Path("runs").rglob(METADATA_FILE)
-    stored = json.loads(path.read_text())
-    assert "first_format" in stored
-    path.write_text(json.dumps(stored | {"first_format": FORMATS[release]}))
-    fedsim.compare(source, ["fedavg"], 1)
-    summaries = [json.loads(path.read_text()) for path in Path("runs").rglob("summary.json")]
-    assert sorted(one["engine"]["nodes"] for one in summaries) == expected
-    assert stored["run"] in [one["run"] for one in summaries]

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 import fedsim
-from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.errors import InputsChangedError
 from fedsim.models.pretrained.files import _download_from_hub
@@ -54,12 +53,3 @@ def test_a_stored_run_ignores_new_files_in_the_cache_but_not_changed_ones(projec
     Path(SNAPSHOT, "tokenizer_config.json").write_text("{}")
     with pytest.raises(InputsChangedError, match=r"model\.path"):
         fedsim.resume("run", rounds=3)
-
-
-@pytest.mark.full
-def test_a_stored_study_of_a_model_on_the_hub_is_not_trained_again(project, quick_studies):
-    project("hub")
-    before = {path: path.read_bytes() for path in Path("study").glob("*/rounds.csv")}
-    assert len(before) == 2
-    assert main(["compare", "study.yaml", "--seeds", "1", "--parallel", "1", "--out", "study"]) == 0
-    assert {path: path.read_bytes() for path in Path("study").glob("*/rounds.csv")} == before

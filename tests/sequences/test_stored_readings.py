@@ -31,11 +31,6 @@ def backdate(folder):
     path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": OLD}))
 
 
-def run_study(study):
-    (point,) = fedsim.sweep(study, sweep={"seed": [0]}, out="study", parallel=1).points
-    return point.outcome
-
-
 @pytest.mark.parametrize(("model", "warns"), [("ClassesFirst", True), ("FixedLength", True), ("Tokens", False)])
 def test_only_logits_that_may_have_their_classes_first_get_a_warning(model, warns):
     assert not list_stored_run_warnings(build(square(), own(model), **KEYS))
@@ -67,25 +62,3 @@ def test_the_run_verifies_and_resumes_with_a_warning(make, model, word, caplog):
     caplog.clear()
     fedsim.resume("old", rounds=3)
     assert word in caplog.text
-
-
-@pytest.mark.slow
-def test_a_study_trains_a_faulty_run_again_once_and_keeps_its_folder():
-    study = scenario(table(), **KEYS)
-    old = run_study(study)
-    backdate(old.folder)
-    new = run_study(study)
-    assert not new.was_reused
-    assert "semicolon" in new.rerun_reason
-    assert fedsim.open_run(old.folder).id == old.summary["run"]
-    again = run_study(study)
-    assert (again.was_reused, again.folder) == (True, new.folder)
-
-
-@pytest.mark.slow
-def test_a_study_warns_when_it_reuses_misread_logits(caplog):
-    study = scenario(square(), own("ClassesFirst"), **KEYS)
-    backdate(run_study(study).folder)
-    assert "class_axis" not in caplog.text
-    assert run_study(study).was_reused
-    assert "class_axis" in caplog.text

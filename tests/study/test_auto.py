@@ -53,7 +53,11 @@ def test_the_budget_stays_the_cap(tune, until, budget):
 
 @pytest.mark.parametrize(
     ("tune", "key"),
-    [("automatic", "tune.budget"), ({"until": 0}, "tune.until"), ({"budget": "auto", "search": "pattern"}, "tune.search")],
+    [
+        ("automatic", "tune.budget"),
+        ({"until": 0}, "tune.until"),
+        ({"budget": "auto", "search": "pattern"}, "tune.search"),
+    ],
 )
 def test_a_bad_section_is_refused(tune, key):
     with pytest.raises(ScenarioError, match=key):

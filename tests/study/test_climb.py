@@ -2,7 +2,6 @@
 
 from math import log2, nan
 from pathlib import Path
-from typing import get_args
 
 import numpy as np
 import pytest

@@ -215,10 +215,6 @@ def test_a_choice_at_chance_has_its_own_verdict(tmp_path):
     assert compare(tmp_path, tune={"grid": {"client.lr": [1e-6]}}).tuning.get_verdict("fedavg") == "did not learn"
 
 
-
-
-
-
 @pytest.mark.full
 def test_a_rate_that_is_far_too_large_is_mended(tmp_path):
     found = compare(

@@ -57,8 +57,6 @@ def test_another_tuned_key_can_give_an_option_an_effect():
     assert is_tuned("gossip", CUTOFF | {"strategy.balance": ("none", "intervals")})
 
 
-
-
 @pytest.mark.slow
 def test_a_grid_for_fedau_leaves_gossip_its_budget(tmp_path, quick_studies):
     keys = {"compare": [{"name": "fedau", "cutoff": 50}, "gossip"], "tune": {"budget": 2, "grid": CUTOFF}}

@@ -1,9 +1,7 @@
 """The recorded lattices score as runs do, and collapsed seeds are named."""
 
 from dataclasses import replace
-from functools import cache
-from math import log2, nan
-from statistics import fmean
+from math import nan
 
 import numpy as np
 import pytest
@@ -38,14 +36,6 @@ from fedsim.scenario import from_dict
 def test_collapsed_seeds_are_named(metric, before, after, named):
     text = describe_collapsed_seeds(metric, dict(enumerate(np.broadcast(before, after))))
     assert named in text if named else not text
-
-
-
-
-
-
-
-
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 """A repeated search reuses its trials, and a card continues with the search of its records."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,6 @@ import yaml
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.study.cards.reproduce import reproduce
-from tests.engine.matrix import full_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -45,10 +43,6 @@ def list_trials(study):
     return {run for point in study.tuning.grid_points for run in point.run_ids}
 
 
-
-
-
-
 def test_a_larger_budget_reuses_every_trial():
     assert list_trials(compare()) < list_trials(compare(budget=12))
 
@@ -56,8 +50,6 @@ def test_a_larger_budget_reuses_every_trial():
 def test_a_fixed_grid_has_no_margin_and_a_later_budget_climbs():
     assert compare("study", budget=None, grid={"client.lr": [0.1, 0.2]}).tuning.margins == {"fedavg": None}
     assert compare("study").tuning.margins["fedavg"] >= 0
-
-
 
 
 @pytest.mark.parametrize(("search", "problem"), [("race", "removed"), ("anneal", "unknown")])

@@ -34,7 +34,7 @@ def test_a_failure_at_a_larger_client_rate_does_not_close_the_server_rate(tmp_pa
         "engine": {"kind": "serial", "nodes": 1},
     }
     study = fedsim.compare(
-        scenario, [f"{__name__}:ShortStep"], 1, tune={"budget": 8}, parallel=1, out=tmp_path / "o"
+        scenario, [f"{__name__}:ShortStep"], 1, tune={"budget": 4, "search": "climb"}, parallel=1, out=tmp_path / "o"
     )
     details = (study.folder / "comparison.html").read_text()
     assert "server rate open" in details

@@ -25,7 +25,7 @@ from fedsim.analysis.results.methods import NUM_COLORS, assign_styles
 from fedsim.analysis.results.own_runs import PlannedRow
 from fedsim.analysis.results.recorded import RecordedRow
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
-from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
+from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan, read_stored_replaced_runs
 from fedsim.analysis.results.update_error import ERROR_RATIO, ERROR_SOURCES, UPDATE_ERROR, divide_by_full_update
 from fedsim.analysis.results.variance import (
     FROM_PROBE,
@@ -57,6 +57,7 @@ from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
+from fedsim.run_folder.discovery import read_replaced_runs
 from fedsim.scenario import Scenario
 from fedsim.scenario.config_types import list_config_classes
 from fedsim.scenario.paper_names import (
@@ -137,6 +138,8 @@ class RecordedRun:
     row: RunRow
     entry: PlanEntry | None = None
     position: int = 0
+    is_replaced: bool = False
+    """Whether its study no longer counts it, although its settings may be those of a run that counts."""
 
     @property
     def seed(self) -> int:
@@ -507,7 +510,7 @@ class RunSet:
             if len(run.row.scenario) > MAX_CACHED_LENGTH:
                 sections = SECTION_PATTERN.findall(run.row.scenario)
                 texts = [text for text in sections if text.partition(":")[0] not in IGNORED_SECTIONS]
-            groups.setdefault((signature, *texts), []).append(run)
+            groups.setdefault((signature, run.is_replaced, *texts), []).append(run)
         return list(groups.values())
 
     def choose_styles(self, labels: Iterable[str]) -> dict[str, int]:
@@ -745,6 +748,7 @@ def is_fraction(runs: RunSet, metric: str, values: Iterable[float]) -> bool:
 def _attach_plan_entries(store: Store | None, rows: Sequence[RunRow]) -> Iterator[RecordedRun]:
     hashes = find_plan_hashes(store, rows) if store else {}
     places: dict[tuple[str, str | None], dict[str, tuple[PlanEntry, int]]] = {}
+    replaced: dict[tuple[str, str | None], set[str]] = {}
     count = 0
     for row in rows:
         if isinstance(row, PlannedRow):
@@ -755,5 +759,9 @@ def _attach_plan_entries(store: Store | None, rows: Sequence[RunRow]) -> Iterato
         if row.folder and (study, hash) not in places:
             plan = read_stored_plan(store, hash) if store and hash else read_plan(Path(study))
             places[study, hash] = {folder: (entry, count + k) for k, (folder, entry) in enumerate(plan.items())}
+            replaced[study, hash] = (
+                read_stored_replaced_runs(store, hash) if store and hash else read_replaced_runs(study)
+            )
             count += len(plan)
-        yield RecordedRun(row, *places.get((study, hash), {}).get(name, (None, 0)))
+        entry, position = places.get((study, hash), {}).get(name, (None, 0))
+        yield RecordedRun(row, entry, position, row.run in replaced.get((study, hash), ()))

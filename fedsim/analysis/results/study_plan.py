@@ -16,7 +16,7 @@ from typing import Any
 from fedsim.analysis.results.methods import Preparation, TuningMargin
 from fedsim.analysis.results.search_maps import TUNING_KEY
 from fedsim.core.file_formats import KEY, VersionedFormat
-from fedsim.run_folder.discovery import PLAN_FILE, REPLACED_KEY, read_replaced_runs
+from fedsim.run_folder.discovery import PLAN_FILE, REPLACED_KEY, get_replaced_runs, read_replaced_runs
 from fedsim.run_folder.state import read_json
 from fedsim.store.database import Store
 from fedsim.store.plans import read_plan_text
@@ -126,6 +126,14 @@ def read_stored_plan(store: Store, hash: str) -> dict[str, PlanEntry]:
         return parse_plan(read_plan_text(store, hash).encode(), Path(PLAN_FILE))
     except PLAN_ERRORS:
         return {}
+
+
+def read_stored_replaced_runs(store: Store, hash: str) -> set[str]:
+    """Return the ids of the runs that a plan that was sent to a service no longer counts."""
+    try:
+        return get_replaced_runs(json.loads(read_plan_text(store, hash)))
+    except PLAN_ERRORS:
+        return set()
 
 
 def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:

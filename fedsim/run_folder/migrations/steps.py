@@ -16,7 +16,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
-from fedsim.run_folder.migrations import records, stored_updates
+from fedsim.run_folder.migrations import records, removed_search, stored_updates
 from fedsim.run_folder.migrations.releases import RELEASES
 from fedsim.run_folder.migrations.stored_run import StoredRun
 
@@ -30,7 +30,9 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
     1: [
         stored_updates.keep_unscaled_updates,
     ],
-    11: [],
+    11: [
+        removed_search.drop_race,
+    ],
 }
 """For the scenario, which a folder holds twice: in .run.json and in scenario.yaml."""
 

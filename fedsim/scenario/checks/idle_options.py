@@ -8,7 +8,6 @@ from dataclasses import replace
 from fedsim.compat.name_clashes import is_used_by_subclass
 from fedsim.compression.none import NoCompression
 from fedsim.core import Strategy
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario import Scenario
@@ -22,12 +21,8 @@ IdleOption = tuple[str, tuple[str, ...], str]
 """A key, the keys that can give it an effect, and why it has none."""
 
 
-def explain_idle_option(scenario: Scenario, key: str, tuned: Collection[str], behaviors: Behaviors) -> str | None:
+def explain_idle_option(scenario: Scenario, key: str, tuned: Collection[str]) -> str | None:
     """Return why a key has no effect, or None if it has one, or may get one from another of the `tuned` keys."""
-    # Gossip had no `cutoff` to tune before it had `balance`.
-    is_later = key == "strategy.cutoff" and is_gossip(scenario.strategy) and not behaviors.offers_balance
-    if not (behaviors.skips_idle_options or is_later):
-        return None
     for idle, switches, reason in _list_idle_options(scenario, key.partition(".")[0]):
         prefixes = tuple(f"{replace_key_aliases(switch)}." for switch in (*switches, "strategy.name"))
         if idle == key and not any(f"{replace_key_aliases(other)}.".startswith(prefixes) for other in tuned):

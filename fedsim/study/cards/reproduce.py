@@ -13,7 +13,6 @@ from time import monotonic
 from typing import Any
 
 from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction_files
-from fedsim.analysis.cards.records import RECORDS_FILE
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES

@@ -6,10 +6,8 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import cache
 from hashlib import sha256
-from math import inf, isfinite
-from os.path import getmtime
+from math import isfinite
 from pathlib import Path
 from typing import Any, SupportsIndex
 
@@ -25,7 +23,7 @@ from fedsim.analysis.results.study_plan import Design, PlanEntry, read_plan, wri
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin, summarize_tuning
 from fedsim.core import ScenarioError, Strategy
-from fedsim.core.config.input_files import HashedInputFile, resolve_path
+from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.wording import count_noun
@@ -54,7 +52,6 @@ from fedsim.study.execution.run_execution import (
     SequentialScenarioRunner,
     hash_scenario_sections,
     lock_study_folder,
-    name_study_folder,
 )
 from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner

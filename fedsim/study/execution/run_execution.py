@@ -8,7 +8,6 @@ import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,14 +25,11 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
-from fedsim.engine.run.node_count import choose_node_count, use_node_count_of_cpu
+from fedsim.engine.run.node_count import choose_node_count
 from fedsim.metrics.summary_types import Summary
-from fedsim.models.config import CustomModel
-from fedsim.models.huggingface import HuggingFace
 from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata, read_study_metadata
-from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
 from fedsim.run_folder.user_files import find_user_files, require_free_names
 from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
@@ -284,8 +280,6 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
     return None
 
 
-
-
 def split_finished_and_pending_runs(
     parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
@@ -302,7 +296,14 @@ def split_finished_and_pending_runs(
             repeat_data_warnings(folder.name, result.summary)
         else:
             require_free_names(folder, find_user_files(folder))
-            jobs[index] = ExecutableRun(planned.scenario, folder, planned.inputs, overwrite, planned.cluster_address, is_trial=planned.trial is not None)
+            jobs[index] = ExecutableRun(
+                planned.scenario,
+                folder,
+                planned.inputs,
+                overwrite,
+                planned.cluster_address,
+                is_trial=planned.trial is not None,
+            )
     warn_of_unmeasured_metrics([(plan[index].scenario, result.summary) for index, result in finished.items()])
     return finished, jobs
 

@@ -9,7 +9,6 @@ from typing import Protocol
 
 from fedsim.analysis.run_result import RunResult
 from fedsim.metrics.limits import read_limits
-from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario.sections import get_requested_device
 from fedsim.store.service_sink import check_service_token
 from fedsim.study.cards.progress import Kind
@@ -125,7 +124,6 @@ class StudyRunner:
             if plan[index].trial is None:
                 report_limits(result.folder.name, read_limits(result.summary).values())
         return [results[index] for index in range(len(plan))]
-
 
     def expecting(self, runs: Sequence[PlannedRun]) -> StudyRunner:
         """Choose the number of processes for all of a study's runs, if they come in batches too small to tell."""

@@ -488,9 +488,7 @@ def _execute_jobs_from_parent(hosts: int, gpu: str | None, mkl_branch: str | Non
                 # The parent has shown the warnings about these scenarios.
                 with divert_warnings(lambda _: None):
                     jobs = {
-                        index: ExecutableRun(
-                            from_dict(mapping, folder=origin), folder, inputs, overwrite
-                        )
+                        index: ExecutableRun(from_dict(mapping, folder=origin), folder, inputs, overwrite)
                         for index, (mapping, origin, folder, inputs, overwrite) in connection.recv().items()
                     }
                 execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in jobs.items()}, send_result)

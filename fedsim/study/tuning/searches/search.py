@@ -6,11 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from math import isfinite
-from typing import Protocol, get_args
+from typing import Protocol
 
 from fedsim.analysis.results.tuning_margin import estimate_margin
-from fedsim.core import ScenarioError
-from fedsim.scenario.tuning import SearchName
 from fedsim.study.tuning.searches.marks import find_edge_axes, find_open_axes, find_untried_steps
 from fedsim.study.tuning.searches.space import Point, Scale, Scores, Space, rank_points
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
