@@ -40,13 +40,9 @@ MAX_MEAN_LOSS = 500.0
 
 @dataclass(frozen=True, eq=False)
 class PldMechanisms(Mechanisms):
-    """Mechanisms with tight epsilons. Each client's `planned_uses` are analyzed without the grid.
-
-    `ignores_rounding` gives the epsilons of release 0.5, from which its runs derive their noise and their limits.
-    """
+    """Mechanisms with tight epsilons. Each client's `planned_uses` are analyzed without the grid."""
 
     planned_uses: tuple[int, ...] = ()
-    ignores_rounding: bool = False
 
     def __post_init__(self) -> None:
         if problem := explain_missing_library():
@@ -97,7 +93,7 @@ class PldMechanisms(Mechanisms):
         return f"pld is not accurate for sampling with a delta below {MIN_DELTA:g}" if delta < MIN_DELTA else None
 
     def _has_too_many_uses(self, rates: Vector | float, uses: Vector | float, delta: float) -> Any:
-        limit = inf if self.ignores_rounding else round(delta / MIN_DELTA_PER_USE)
+        limit = round(delta / MIN_DELTA_PER_USE)
         return np.logical_and(rates < 1, uses > limit)
 
     def _compute_each(self, rates: Vector, multipliers: Vector, uses: Vector, delta: float) -> Vector:

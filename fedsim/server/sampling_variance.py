@@ -28,7 +28,6 @@ import numpy as np
 
 from fedsim.core import Population
 from fedsim.core.aggregation_requests import CORRECTION_PREFIX, SquaredNorms
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import Ids, LinearSum, Vector
 from fedsim.core.update_form import UpdateForm, UpdateTerms, are_close, find_update_terms
@@ -80,14 +79,12 @@ class EstimateSamplingVariance(AggregationStep):
     form : the form of the rule's update.
     design : how cohorts are drawn. Without its p_i, the step uses each client's share of the earlier rounds.
     assumption : what the estimate assumes about participation, for the run's summary.
-    behaviors : those of the release that began the run.
     find_chances : maps a round and clients to their chances of meeting the deadline, which multiply the p_i.
     """
 
     form: UpdateForm
     design: SamplingDesign
     assumption: str = ""
-    behaviors: Behaviors = CURRENT
     find_chances: Callable[[int, Ids], Vector] | None = None
 
     @property
@@ -112,7 +109,7 @@ class EstimateSamplingVariance(AggregationStep):
         """Request the squared norms, and those sums that the rule's own do not give."""
         if len(round.invited) < (2 if self.form == "mean" else 1):
             return
-        terms = _find_terms(round, self.behaviors)
+        terms = _find_terms(round)
         if terms is None:
             return
         asked = self._weigh_clients(round, terms)
@@ -140,7 +137,7 @@ class EstimateSamplingVariance(AggregationStep):
         c = terms.participants.fresh
         p = self._get_probabilities(round)
         is_mean = self.form == "mean"
-        leverage = _compute_leverage(c) if is_mean and self.behaviors.jackknifes_sampling_variance else None
+        leverage = _compute_leverage(c) if is_mean else None
         absence = 1.0 - p if leverage is None else (1.0 - p) * leverage
         if not self.design.strata or self.design.common_stratum is not None:
             return _Asked(terms, absence, leverage)
@@ -265,11 +262,10 @@ def _compute_selection_term(round: ServerRound, absence: Vector) -> float:
     return float(k * (compute_dot(tilted, tilted) - round.step_sums[TILTED_SQUARES][0]))
 
 
-def _find_terms(round: ServerRound, behaviors: Behaviors) -> UpdateTerms | None:
+def _find_terms(round: ServerRound) -> UpdateTerms | None:
     requests = {name: request for name, request in round.requests.items() if not name.startswith(CORRECTION_PREFIX)}
-    invited = round.invited if behaviors.follows_sampling_design else replace(round.invited, steps=None)
     try:
-        return find_update_terms(round.rule, round.before.rule, invited, requests)
+        return find_update_terms(round.rule, round.before.rule, round.invited, requests)
     except Exception:  # A user's `step` may need what only training gives, and a metric must not end the run.
         return None
 

@@ -77,7 +77,6 @@ class RuleStrategy(ServerStrategy):
     upload_shapes : the shapes of the further arrays that hooks send.
     limit_steps : maps a round and client ids to the steps for which they have time, or to None for all steps.
     limit_absent_steps : the same for clients that train while they are absent. Those with 0 steps do not train.
-    bills_requested_vectors : False counts the update as an upload even if the rule does not request it.
     """
 
     def __init__(
@@ -100,11 +99,9 @@ class RuleStrategy(ServerStrategy):
         upload_shapes: Shapes | None = None,
         limit_steps: Callable[[int, Ids], Ids | None] | None = None,
         limit_absent_steps: Callable[[int, Ids], Ids] | None = None,
-        bills_requested_vectors: bool = True,
     ) -> None:
         self._limit_steps = limit_steps
         self._limit_absent_steps = limit_absent_steps
-        self._bills_requested_vectors = bills_requested_vectors
         self.upload_shapes = upload_shapes
         self.rule = hide_held_out_clients(rule, population)
         self.correction = self.rule.get_correction()
@@ -430,9 +427,8 @@ class RuleStrategy(ServerStrategy):
         # If every client is late, a rule may request nothing, although they have sent their updates.
         is_unknown = not requests and not len(invited)
         needs_update = self.rule.stores_updates or is_unknown or any(map(needs_update_upload, requests.values()))
-        sends_update = needs_update or not self._bills_requested_vectors
         return describe_messages(
-            instructions, (*requests.values(), *step_requests.values()), paused, sends_update=sends_update
+            instructions, (*requests.values(), *step_requests.values()), paused, sends_update=needs_update
         )
 
     def _compute_client_coefficients(self, before: ServerState, cohort: Cohort) -> ClientUpdateCoefficients | None:

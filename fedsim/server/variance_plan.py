@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.core import Cohort, Population, Rule
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.core.contracts import Parameters
 from fedsim.core.update_form import classify_update
 from fedsim.participation.cohort_resampling import get_uniform_cohort_size
@@ -25,7 +24,6 @@ def plan_estimate(
     design: SamplingDesign,
     trial: Cohort,
     *,
-    behaviors: Behaviors = CURRENT,
     has_partial_work: bool = False,
 ) -> EstimateSamplingVariance | str:
     """Return the step for a rule, or the reason why there is none. `trial` is a cohort with the server's context."""
@@ -34,7 +32,7 @@ def plan_estimate(
         return "the update is not a weighted sum of the clients' updates"
     training = population.select_clients(population.training_clients)
     everyone = replace(trial, clients=np.arange(training.num_clients))
-    if has_partial_work and training.steps is not None and behaviors.follows_sampling_design:
+    if has_partial_work and training.steps is not None:
         everyone = replace(everyone, steps=1 + everyone.clients % np.maximum(training.steps, 1))
     try:
         form = classify_update(rule, rule.start(params, training), everyone)
@@ -43,11 +41,11 @@ def plan_estimate(
         return f"the rule's weights cannot be found without training ({cause})"
     if form is None:
         return "a client's weight depends on the other participants, and not as in a weighted mean"
-    if form == "mean" or not behaviors.jackknifes_sampling_variance or (design.limit or 0) >= population.num_clients:
+    if form == "mean" or (design.limit or 0) >= population.num_clients:
         design = replace(design, limit=None)
     if design.limit == 1 or any(stratum.size == 1 for stratum in design.strata):
         return "a cohort of one client shows no variance"
-    return EstimateSamplingVariance(form, design, _describe(design, population), behaviors)
+    return EstimateSamplingVariance(form, design, _describe(design, population))
 
 
 def _describe(design: SamplingDesign, population: Population) -> str:

@@ -174,18 +174,13 @@ def _add_variance_correction_weights(rows: SparseMixingMatrix, target: VarianceT
     return replace(rows, targets=targets)
 
 
-def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int, *, rescale: bool = True) -> float:
-    """Return 1 - |lambda_2|^(1/T) for the product of T mixing matrices; 0 for none, or a disconnected graph.
-
-    Runs that began before release 0.7 keep `rescale=False`, where rounding hides a lambda_2 below about 1e-16.
-    """
+def compute_spectral_gap(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
+    """Return 1 - |lambda_2|^(1/T) for the product of T mixing matrices; 0 for none, or a disconnected graph."""
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
-    if num_clients <= DENSE and rescale:
+    if num_clients <= DENSE:
         gap = 1.0 - _compute_dense_mixing_rate(window, num_clients)
         return 0.0 if gap < 1e-13 else gap
-    if num_clients <= DENSE:
-        return float(1.0 - _compute_second_eigenvalue(window, num_clients) ** (1.0 / len(window)))
     from fedsim.strategies.peers.spectral_gap import compute_mixing_rate
 
     gap = 1.0 - compute_mixing_rate([step.to_sparse(num_clients) for step in window])
@@ -207,12 +202,3 @@ def _compute_dense_mixing_rate(window: Sequence[SparseMixingMatrix], num_clients
         product /= scale
         rate *= scale ** (1 / len(window))
     return rate * float(np.abs(np.linalg.eigvals(product)).max() ** (1 / len(window)))
-
-
-def _compute_second_eigenvalue(window: Sequence[SparseMixingMatrix], num_clients: int) -> float:
-    product = np.eye(num_clients)
-    for step in window:
-        product = step.to_dense(num_clients) @ product
-    # Centering turns the eigenvalue 1 of the constant vector into 0, and keeps all other eigenvalues.
-    centered = product - product.mean(axis=0)
-    return min(1.0, float(np.abs(np.linalg.eigvals(centered)).max()))

@@ -4,9 +4,6 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.engine.experiment import build_experiment
-from fedsim.scenario import from_dict
 from tests.combinations.cases import Result, write_data
 from tests.combinations.features import plugin
 
@@ -104,12 +101,6 @@ def test_a_buffered_server_waits_for_the_bytes_that_it_counts(sections, run):
     assert read(result, "bytes_up")[0] >= MODEL
     assert (read(result, "bytes_up") % MODEL).any()
     np.testing.assert_allclose(read_seconds(result), read(result, "bytes_up"))
-
-
-def test_a_buffered_run_of_an_earlier_release_keeps_its_schedule():
-    with loading_saved_scenario(first_format=2):
-        old = build_experiment(from_dict(BASE | {"server": ONE_AT_A_TIME, "uplink": EF21, "devices": UPLINK}))
-    assert next(old.arrival_schedule.steps()).time_s == pytest.approx(TOP_K)
 
 
 @pytest.mark.parametrize(("server", "clients"), [({"kind": "rounds"}, 4), (ONE_AT_A_TIME, 1)])

@@ -13,7 +13,6 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.core import Cohort, EnvironmentInfo, LinearSum, Population, Reply, Rule, ScenarioError
 from fedsim.core.aggregation_requests import DELTA, ClientBatchVectors
-from fedsim.core.behaviors import CURRENT, Behaviors
 from fedsim.metrics import Metric, register
 from fedsim.metrics.registry import load_builtin_metrics
 from fedsim.participation.client_selection import ClientSelection
@@ -282,16 +281,6 @@ WEIGHTED = {
 def test_the_mean_over_cohorts_is_near_the_truth_for_sizes_that_differ_a_hundredfold(rule, graded, cohorts, success):
     estimates, truth = sample_rounds(rule, COHORTS[cohorts], success, graded=graded)
     assert 0.75 < np.mean(estimates) / truth < 1.33
-
-
-@pytest.mark.parametrize("cohorts", ["uniform", "independent"])
-@pytest.mark.parametrize("rule", [FedAvg(), FedAU(), FedAvg(weights="examples")], ids=["mean", "sum", "weighted"])
-def test_without_selection_only_unequal_weights_change_the_bits_of_release_0_6(rule, cohorts):
-    old, new = (
-        sample_rounds(rule, COHORTS[cohorts], 0.7, 10, behaviors=one)[0]
-        for one in (Behaviors.of_release("0.6"), CURRENT)
-    )
-    assert (old == new) == (rule.weights == "uniform")
 
 
 def test_a_selected_cohort_gives_a_sum_the_variance_of_the_equal_mean():

@@ -7,7 +7,6 @@ import pytest
 from fedsim.analysis.views.clients import CLIENT_SCORE_PLOTS
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.missing_tenths import NO_TEST_EXAMPLE, NOT_SAMPLED, describe_tenth
 from fedsim.participation.held_out_clients import draw_held_out_clients
@@ -72,10 +71,3 @@ def test_a_tenth_whose_metric_is_undefined_says_so():
     metrics, _, judged = evaluate(task={"metrics": ["auroc"]})
     assert "undefined" in describe_tenth("client_auroc_p6", judged, metrics, 40)
     assert describe_tenth("client_auroc_p7", judged, metrics, 40) is None
-
-
-def test_a_stored_run_keeps_its_tenths_and_gets_a_note():
-    with loading_saved_scenario(first_format=8):
-        metrics, scores, judged = evaluate()
-    assert metrics["client_mse_p1"] == scores.values["client"][RANKS[scores.clients] < 22].mean()
-    assert "0.10" in describe_tenth("client_mse_p1", judged, metrics, 40)

@@ -9,7 +9,6 @@ import fedsim
 from fedsim.engine.run.run import resume
 from fedsim.scenario import load
 from fedsim.scenario.checks.warnings import find_warnings
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 BASE = {
     "name": "pause",
@@ -124,18 +123,6 @@ def test_patience_counts_only_changed_models_also_after_resuming(run):
     }
     assert run(**changes).summary["rounds"] == 7
     assert resume(run("cut", rounds=4, **changes).folder, rounds=12).summary["rounds"] == 7
-
-
-def test_a_run_of_an_earlier_release_keeps_its_count_and_is_flagged(run):
-    # The earlier release evaluates with another kernel, whose rounding could pass for a better loss.
-    stop = {"metric": "test_accuracy", "patience": 2}
-    old = run(rounds=2, participation=NIGHTS, stop=stop, evaluate={"every": 1}, checkpoint={"every": 1})
-    path = old.folder / ".run.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": 4}))
-    assert resume(old.folder, rounds=12).summary["rounds"] == 4
-    scenario = load(old.folder / "scenario.yaml")
-    assert describe_numerical_fixes(scenario, 4)
-    assert not describe_numerical_fixes(scenario, 5)
 
 
 @pytest.mark.parametrize(("round_s", "warns"), [(1, True), (500, False), (5000, False)])

@@ -4,8 +4,6 @@ import numpy as np
 import pytest
 
 from fedsim.core import EnvironmentInfo
-from fedsim.core.behaviors import Behaviors
-from fedsim.engine.experiment.components import Experiment
 from fedsim.graphs import topology
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.peers import mixing_matrix
@@ -64,11 +62,9 @@ def test_small_graph_has_exact_extremes():
     assert compute_spectral_gap(build_window(RULES["one peer"], 16), 16) == 1
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-def test_only_a_stored_run_keeps_the_rounding_noise(is_stored, run, monkeypatch):
-    monkeypatch.setattr(Experiment, "behaviors", Behaviors.of_release("0.6" if is_stored else None))
+def test_a_run_reports_the_gap_without_rounding_noise(run):
     strategy = {"name": "gossip", "topology": "complete", "consensus_lr": 0.999}
     *_, gap = run(CHURN | {"strategy": strategy, "participation": {"kind": "full"}}).read("spectral_gap").values()
     window = build_window(Gossip(topology=topology.Complete(), consensus_lr=0.999), 12)
-    assert gap == compute_spectral_gap(window, 12, rescale=not is_stored)
-    assert (gap == pytest.approx(0.999)) != is_stored
+    assert gap == compute_spectral_gap(window, 12)
+    assert gap == pytest.approx(0.999)

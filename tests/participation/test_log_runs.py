@@ -11,7 +11,6 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.flower_app import parse_participation
 from fedsim.scenario import from_dict
@@ -108,8 +107,6 @@ def test_time_online_defines_the_rarest_tenth_and_strategies_are_not_told():
     assert "probability" not in run.clients
     assert np.float32(run.final["client_accuracy_p1"]) == run.clients["accuracy"][9]
     assert build_experiment(from_dict(scenario)).population.probabilities is None
-    with loading_saved_scenario(first_format=7):
-        assert build_experiment(from_dict(scenario)).client_evaluation.probabilities is None
 
 
 @pytest.mark.parametrize(

@@ -225,27 +225,13 @@ def test_views_mark_a_time_that_is_not_that_of_the_log(participation, times, wor
         assert word in text if word else "unreliable" not in text
 
 
-def test_a_stored_run_keeps_its_clock_and_is_marked(capsys):
-    old = fedsim.run(describe(participation=TRACE, devices=FAST, rounds=1, checkpoint={"every": 1}), out="a")
-    path = old.folder / ".run.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": 8}))
-    assert read_times(fedsim.resume("a", rounds=4))[1:] == [4, 6, 6]
-    capsys.readouterr()
-    assert main(["table", "a", "--at", "seconds=5"]) == 0
-    assert "unreliable" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize(("first_format", "dropouts"), [(None, 2), (8, 1)])
-def test_a_gossip_client_must_stay_for_an_upload_and_a_download(first_format, dropouts):
+def test_a_gossip_client_must_stay_for_an_upload_and_a_download():
     sessions = [(0, 0, 1), (1, 0, 7.5), (2, 0, 8), (3, 0, 10)]
     devices = {"steps_per_s": 1, "up_bytes_per_s": SIZE, "down_bytes_per_s": 2 * SIZE}
     sections = {"participation": TRACE | {"dropouts": True}, "strategy": "gossip", "checkpoint": {"every": 1}}
-    run = fedsim.run(describe(sessions, devices=devices, rounds=1, **sections), out="a")
-    if first_format:
-        path = run.folder / ".run.json"
-        path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": first_format}))
+    fedsim.run(describe(sessions, devices=devices, rounds=1, **sections), out="a")
     fedsim.resume("a", rounds=2)
-    assert read_rounds_csv("a")["num_dropped_out"].iloc[-1] == dropouts
+    assert read_rounds_csv("a")["num_dropped_out"].iloc[-1] == 2
 
 
 DIGITS = {"data": {"dataset": "digits", "clients": 4}, "model": "linear"}

@@ -1,6 +1,5 @@
 """No round starts after `stop.max_virtual_s`, and a branch does not jump in the log unnoticed."""
 
-import json
 from itertools import islice
 
 import numpy as np
@@ -10,7 +9,6 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from tests.engine.matrix import full_except
 from tests.participation.test_pace import FAST, READY, TRACE, describe, read_times
 
@@ -48,15 +46,6 @@ def test_a_run_does_not_wait_overnight_and_continues_with_a_larger_budget(server
 def test_no_round_runs_if_the_first_would_start_too_late():
     run = fedsim.run(limit(100, participation=READY | {"offset_s": 50}), out="a")
     assert (run.summary["status"], run.summary["rounds"]) == ("stopped", 0)
-
-
-@pytest.mark.parametrize("server", ["rounds", "buffered"])
-def test_a_stored_run_keeps_its_last_round_and_is_told(server):
-    scenario = limit(100, rounds=1, **SERVERS[server])
-    path = fedsim.run(scenario, out="a").folder / ".run.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": 9}))
-    assert read_times(fedsim.resume("a", rounds=60))[-1] > 1000
-    assert len(describe_numerical_fixes(from_dict(scenario), 9)) == 1
 
 
 @pytest.mark.slow

@@ -10,7 +10,6 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.privacy_plan import predict_privacy
 from fedsim.privacy import pld
@@ -18,7 +17,6 @@ from fedsim.privacy.description import describe_guarantee
 from fedsim.privacy.ledger import Mechanisms
 from fedsim.privacy.pld import PldMechanisms
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import list_corrected_counts
 from tests.combinations.cases import Result, change
 from tests.privacy.conftest import DIGITS, QUADRATIC, private, read_two_epsilons
 
@@ -125,7 +123,7 @@ def test_it_is_never_below_the_true_epsilon_with_sampling(rate, noise, steps, de
 
 
 @pytest.mark.parametrize("noise", ["auto", 1.15])
-def test_a_run_of_release_0_5_keeps_its_noise_and_limits_and_reports_the_corrected_epsilon(noise, monkeypatch, caplog):
+def test_the_noise_and_the_limits_allow_for_rounding(noise, monkeypatch, caplog):
     keys = private("dp_sgd", noise=noise, budget=3, delta=1e-10) | PLD
     keys |= {"data.clients": 2, "rounds": 300, "client.batch_size": 16, "participation": {"kind": "full"}}
     scenario = from_dict(change(DIGITS, keys))
@@ -141,13 +139,6 @@ def test_a_run_of_release_0_5_keeps_its_noise_and_limits_and_reports_the_correct
     assert plan(new) != planned
     assert predict_privacy(new)["epsilon"] <= 3
     assert not caplog.records
-
-    with loading_saved_scenario(first_format=4):
-        stored = build_experiment(scenario)
-    assert plan(stored) == planned
-    assert predict_privacy(stored)["epsilon"] > 3
-    assert "privacy.budget" in caplog.text
-    assert "dp_epsilon" in list_corrected_counts(scenario, 4)
 
 
 def test_a_budget_buys_the_most_trainings_that_fit():

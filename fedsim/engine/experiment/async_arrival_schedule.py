@@ -8,7 +8,6 @@ from itertools import islice
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.participation.buffered.arrival_schedule import UpdateArrivalSchedule
 from fedsim.participation.buffered.arrival_schedule_file import read_arrival_schedule
@@ -51,7 +50,6 @@ def build_arrival_schedule(
         environment.local_steps,
         environment.account,
         predict_job_messages(environment.account, 1),
-        has_old_sizes=not get_behaviors().schedules_counted_bytes,
     )
     if server.arrivals is not None:
         listed = build_schedule_from_arrival_list(server.arrivals, info.num_clients, durations)

@@ -21,7 +21,6 @@ from fedsim.clients.client_evaluation import (
 )
 from fedsim.clients.evaluation import EvaluationRunner, Evaluator, convert_to_reported_metric_names, evaluate_by_class
 from fedsim.core import ClientData, LocalTrainingConfig, Population, ScenarioError
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.needs import has_server
 from fedsim.core.parameter_roles import ParameterRoles
@@ -318,8 +317,7 @@ def create_client_evaluation(
     counts = data.num_examples if test_data is None else test_data.num_examples
     chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
     held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
-    ranks_all = get_behaviors().ranks_unscored_clients
-    ranked = np.flatnonzero(~held_out) if ranks_all else chosen[~held_out[chosen]]
+    ranked = np.flatnonzero(~held_out)
     ranking = None
     if rates is not None and len(ranked) >= DECILES and np.ptp(rates[ranked]):
         ranking = ClientRanking(rates, ranked)
@@ -327,7 +325,7 @@ def create_client_evaluation(
     evaluated_on = ON_TRAINING_EXAMPLES if test_data is None else "the own test part of each client"
     evaluated_on = SHARED_TEST_SET if scenario.evaluate.shared_test else evaluated_on
     description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": evaluated_on}
-    if ranking is not None and ranks_all and len(chosen) < data.num_clients:
+    if ranking is not None and len(chosen) < data.num_clients:
         description[MISSING_TENTHS] = ranking.explain_empty_tenths(chosen, counts)
     if segments.private_names and has_server(scenario.strategy):
         description["global_model"] = "incomplete"
@@ -348,7 +346,6 @@ def _choose_fine_tuning(scenario: Scenario) -> LocalTrainingConfig | None:
     if not scenario.personal_epochs:
         return None if scenario.personal is None else scenario.personal.get_fine_tuning(scenario.client)
     lr = scenario.evaluate.personal_lr
-    # A run of an earlier release goes on fine-tuning at the rate of the round.
-    if lr is None and get_behaviors().fine_tunes_at_base_rate:
+    if lr is None:
         lr = scenario.client.lr
     return build_fine_tuning_config(scenario.client, scenario.personal_epochs, lr)

@@ -428,7 +428,6 @@ class Experiment:
             learning_rates=rates,
             upload_shapes=self.hook_list.uploads,
             has_partial_work=self.partial_work is not None,
-            behaviors=self.behaviors,
         )
         environment.account.predict_messages = strategy.predict_messages
         return strategy
@@ -451,13 +450,13 @@ class Experiment:
     def sampling_variance(self) -> EstimateSamplingVariance | str | None:
         """The step that estimates this metric, the reason why none does, or None if the run has no such metric."""
         catalog = build_run_catalog(self.scenario)
-        if not self.behaviors.reports_sampling_variance or not catalog.is_built_in(SAMPLING_VARIANCE):
+        if not catalog.is_built_in(SAMPLING_VARIANCE):
             return None
         if reason := variance_estimate.explain_missing_estimate(self.scenario, self.lora_adapters):
             return reason
         design = variance_estimate.declare_design(self.scenario, self.process, self.clock, self.partial_work)
         return variance_estimate.plan_sampling_variance(
-            self.scenario, self.rule, self.prepare_trial_round(), design, self.behaviors, self.partial_work
+            self.scenario, self.rule, self.prepare_trial_round(), design, self.partial_work
         )
 
     @cached_property
@@ -559,7 +558,7 @@ class Experiment:
         """The object that evaluates models on each client's own data, or None if the scenario does not request this."""
         if self.scenario.evaluate.clients is None:
             return None
-        rates = choose_ranking(self.process, self.population.probabilities, self.behaviors)
+        rates = choose_ranking(self.process, self.population.probabilities)
         return create_client_evaluation(
             self.scenario, self.data, rates, self.task, self.evaluator, self.trainer.segments, self.membership
         )
@@ -593,7 +592,7 @@ class Experiment:
         scenario = self.scenario
         state, diagnostics = self.compute_initial_rule_metrics()
         mean = (scenario.strategy.rule or scenario.strategy).get_stored_update_mean(state)
-        keeps_log_time = scenario.buffered_server is None and self.behaviors.counts_time_on_log
+        keeps_log_time = scenario.buffered_server is None
         conditions: dict[Fact, bool] = {
             **measurement.read_facts(scenario),
             "server": self.gossip_settings is None,
@@ -608,9 +607,9 @@ class Experiment:
             "dropouts": bool(list_dropout_traces(self.process)),
             "lora": self.lora_adapters is not None and bool(self.lora_adapters.layer_names),
             "selection": self.availability is not None,
-            "sampling": self.gossip_settings is None and self.behaviors.reports_sampling_variance,
+            "sampling": self.gossip_settings is None,
             "shares": self.gossip_settings is None or self._follows_gossip_shares(),
-            "isolation": self.gossip_settings is not None and self.behaviors.reports_isolation,
+            "isolation": self.gossip_settings is not None,
             "groups": self.membership is not None,
         }
         test_metrics = [] if self.task is None else [f"test_{name}" for name in self.task.metric_names]
@@ -625,8 +624,7 @@ class Experiment:
         from fedsim.strategies.peers.shares import explain_missing_shares
 
         assert is_gossip(self.scenario.strategy)
-        reason = explain_missing_shares(self.scenario.strategy, self.population.num_clients)
-        return self.behaviors.reports_gossip_bias and reason is None
+        return explain_missing_shares(self.scenario.strategy, self.population.num_clients) is None
 
     # The hosts
 

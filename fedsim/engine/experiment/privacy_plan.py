@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
@@ -22,12 +21,8 @@ from fedsim.participation.buffered.simulated_schedule import SimulatedAsyncSched
 from fedsim.participation.training_limits import ProcessWithTrainingLimits
 from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.privacy.dp_sgd import DpSgd
-from fedsim.privacy.ledger import Mechanisms
 from fedsim.privacy.noise import MAX_NOISE
-from fedsim.privacy.pld import PldMechanisms
 from fedsim.scenario.checks.privacy_validity import WITHOUT_DELTA, check_epsilon_is_valid
-
-log = logging.getLogger(__name__)
 
 
 def apply_budget(experiment: Experiment) -> Experiment:
@@ -43,7 +38,7 @@ def apply_budget(experiment: Experiment) -> Experiment:
         uses = uses if most_steps is None else most_steps
         # A client that the schedule leaves out can afford one training, in case the run is extended.
         planned = np.maximum(_count_trainings(experiment, privacy.planned_rounds or scenario.rounds), 1)
-        mechanisms = _as_first_planned(privacy.apply_accountant(mechanisms), experiment)
+        mechanisms = privacy.apply_accountant(mechanisms)
         noises = mechanisms.find_least_noise(planned * uses, privacy.budget, privacy.delta)
         if noises.max() > MAX_NOISE:
             raise ScenarioError(
@@ -56,11 +51,7 @@ def apply_budget(experiment: Experiment) -> Experiment:
     assert privacy.budget is not None and privacy.delta is not None  # noqa: PT018
     mechanisms, uses = privacy.describe_noisy_training(sizes, experiment.local_training)
     uses = uses if most_steps is None else most_steps
-    planner = _as_first_planned(mechanisms, experiment)
-    limits = planner.count_affordable(uses, privacy.budget, privacy.delta)
-    if planner is not mechanisms:
-        trainings = np.minimum(limits, _count_trainings(experiment, scenario.rounds))
-        _warn_above_budget(mechanisms.compute_epsilons(1.0 * trainings * uses, privacy.delta).max(), privacy.budget)
+    limits = mechanisms.count_affordable(uses, privacy.budget, privacy.delta)
     if not limits.any():
         least = mechanisms.compute_epsilons(uses.astype(np.float64), privacy.delta).min()
         text = f"no client can afford one training, which costs an epsilon of at least {least:.4g}"
@@ -86,23 +77,6 @@ def _bound_partial_steps(experiment: Experiment) -> Ids | None:
         return None
     # The sizes of messages can change during the run, so the bound leaves them out.
     return np.maximum(work.fit_steps(clock, 1, np.arange(len(work.planned)), 0, 0), 1)
-
-
-def _as_first_planned(mechanisms: Mechanisms, experiment: Experiment) -> Mechanisms:
-    """Return the accountant from which the run took its noise and its limits when it began."""
-    if isinstance(mechanisms, PldMechanisms) and not experiment.behaviors.plans_within_pld_precision:
-        return replace(mechanisms, ignores_rounding=True)
-    return mechanisms
-
-
-def _warn_above_budget(epsilon: float, budget: float) -> None:
-    if epsilon > budget:
-        log.warning(
-            "privacy.budget: is %g, but this run reaches an epsilon of %.4g; it keeps the noise and the limits that it "
-            "took from an earlier pld, which ignored its rounding errors; start a new run to stay within the budget",
-            budget,
-            epsilon,
-        )
 
 
 def _count_trainings(experiment: Experiment, rounds: int) -> Ids:

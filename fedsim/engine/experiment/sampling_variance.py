@@ -11,7 +11,7 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.recent_variance import OVERSTATED, is_overstated
 from fedsim.engine.experiment.variance_estimate import declare_design
-from fedsim.metrics.doubts import IGNORED_DESIGN, UNPLANNED_FAILURES
+from fedsim.metrics.doubts import UNPLANNED_FAILURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.sampling_summary import summarize_estimates
 from fedsim.metrics.setting_doubts import doubt_variance
@@ -50,11 +50,6 @@ def find_design_doubt(experiment: Experiment) -> str | None:
         return add_remedy(design, experiment.scenario)
     if experiment.branch is not None and experiment.branch.doubt:
         return experiment.branch.doubt
-    if not experiment.behaviors.follows_sampling_design:
-        from fedsim.scenario.numerical_fixes import IS_AFFECTED
-
-        if IS_AFFECTED["follows_sampling_design"](experiment.scenario):
-            return IGNORED_DESIGN
     settings = read_variance_settings(experiment.scenario)
     if (doubt := doubt_variance(settings)) and not _shows_independent_rounds(experiment):
         return add_remedy(doubt, experiment.scenario)

@@ -11,7 +11,6 @@ import numpy as np
 from fedsim.clients.training import Trainer
 from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.core import EnvironmentInfo, ParticipationProcess, Population, Rule
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.contracts import Vector
 from fedsim.core.needs import collect_needs
@@ -80,7 +79,6 @@ def create_strategy(
     learning_rates: Rates | None,
     upload_shapes: Mapping[str, tuple[int, ...]],
     has_partial_work: bool,
-    behaviors: Behaviors,
 ) -> ServerStrategy:
     """Create the strategy that runs the rule, its clusters or a Flower strategy. See `RuleStrategy` for the options."""
     config = scenario.strategy
@@ -98,7 +96,6 @@ def create_strategy(
             population.attackers,
             limit_steps,
         )
-    limits_absent = has_partial_work and behaviors.limits_absent_clients
     create = partial(
         RuleStrategy,
         num_nodes=num_nodes,
@@ -110,8 +107,7 @@ def create_strategy(
         steps=steps,
         runner=runner,
         limit_steps=limit_steps,
-        limit_absent_steps=environment.limit_absent_steps if limits_absent else None,
-        bills_requested_vectors=behaviors.bills_requested_vectors,
+        limit_absent_steps=environment.limit_absent_steps if has_partial_work else None,
         upload_shapes=upload_shapes,
         trains_offline=scenario.personal is not None and scenario.personal.trains_offline,
     )

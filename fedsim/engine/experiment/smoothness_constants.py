@@ -13,7 +13,6 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned, QuadraticData
 from fedsim.models.config import Model
@@ -65,5 +64,5 @@ def compute_ef21w_client_scales(
             f"uplink.weights: has {len(constants)} entries for {len(weights)} clients; give one entry per client"
         )
     # Held-out clients have the weight 0, and do not count in the sum.
-    total = constants[weights > 0].sum() if get_behaviors().hides_held_out_clients else constants.sum()
+    total = constants[weights > 0].sum()
     return tuple((weights * total / constants).tolist())

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from fedsim.core import Cohort, ParticipationProcess, Population, Rule
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.client_clustering import ClusteredStrategy
 from fedsim.core.contracts import Parameters
 from fedsim.metrics.sampling_summary import UNDECLARED
@@ -69,16 +68,15 @@ def plan_sampling_variance(
     rule: Rule,
     trial_round: tuple[Parameters, Population, Cohort],
     design: SamplingDesign | str,
-    behaviors: Behaviors,
     partial_work: PartialWork | None,
 ) -> EstimateSamplingVariance | str:
     """Return the estimating step, or the reason why the rule has none."""
     params, population, cohort = trial_round
     rule = renumber_options(rule, population)
-    if isinstance(design, str) or not behaviors.follows_sampling_design:
+    if isinstance(design, str):
         design = guess_design(population, scenario.effective_participation)
     is_partial = partial_work is not None
-    step = plan_estimate(rule, params, population, design, cohort, behaviors=behaviors, has_partial_work=is_partial)
+    step = plan_estimate(rule, params, population, design, cohort, has_partial_work=is_partial)
     if isinstance(step, str) or not isinstance(scenario.effective_privacy, ClientSidePrivacy):
         return step
     return replace(step, assumption=f"{step.assumption}; the noise that clients add is part of their updates")

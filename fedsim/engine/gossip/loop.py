@@ -80,10 +80,8 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
 
     def __post_init__(self) -> None:
         self.strategy.limit_steps = self.environment.limit_steps
-        if self.experiment.behaviors.peers_stay_for_messages:
-            self.environment.peer_message_bytes = self._sizes.usual
-        # The checkpoints of a stored run hold all mail, and must still verify.
-        if self.strategy.rule.asynchronous is not None and self.experiment.behaviors.drops_undeliverable_models:
+        self.environment.peer_message_bytes = self._sizes.usual
+        if self.strategy.rule.asynchronous is not None:
             self.strategy.last_rounds = find_last_rounds(self.experiment.process)
 
     @cached_property
@@ -195,12 +193,8 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             work=before.work,
         )
         values = compute_gossip_metrics(outcome, attendance, self._tensors, float(sent.sum()), float(received.sum()))
-        # A stored run keeps its columns, and a user's metric keeps its name.
-        if (
-            len(trained)
-            and self.experiment.behaviors.reports_isolation
-            and self.csv.catalog.is_built_in(ISOLATED_FRACTION)
-        ):
+        # A user's metric keeps its name.
+        if len(trained) and self.csv.catalog.is_built_in(ISOLATED_FRACTION):
             values |= self.plugin_metrics.drop_replaced({ISOLATED_FRACTION: isolated})
         if attendance.arrivals is not None:
             values["virtual_s"] = progress.virtual_s
@@ -233,8 +227,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         vectors = {**build_node_vectors(replies, graph)}
         # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
-        rescale = experiment.behaviors.rescales_spectral_gap
-        if window and np.isfinite(gap := compute_spectral_gap(window, count, rescale=rescale)):
+        if window and np.isfinite(gap := compute_spectral_gap(window, count)):
             values["spectral_gap"] = gap
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
         mean = np.array(replies[0].arrays.get("mean model", ()), np.float32)

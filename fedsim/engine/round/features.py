@@ -35,7 +35,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     """Yield the features in the order in which they run. Those that read metrics follow those that add them."""
     experiment = loop.experiment
     scenario = loop.experiment.scenario
-    if scenario.buffered_server is None and experiment.behaviors.counts_time_on_log:
+    if scenario.buffered_server is None:
         yield KeepLogTime(loop)
     if scenario.buffered_server is not None and has_time_budget(loop):
         yield AnnounceBufferedStart(loop)
@@ -66,8 +66,7 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     if experiment.task is not None:
         yield ReportClasses(loop)
     yield ReportLimits(loop)
-    if experiment.behaviors.reports_label_shift:
-        yield ReportLabelShift(loop)
+    yield ReportLabelShift(loop)
     if experiment.privacy_ledger is not None:
         yield PrivacyAccount(loop, experiment.privacy_ledger)
     if metrics:
@@ -86,5 +85,4 @@ def _list_gossip_features(loop: AnyRoundLoop) -> Iterator[RoundFeature]:
     assert isinstance(loop, GossipLoop)
     yield RunSelection(loop)
     yield MixingWarnings(loop)
-    if loop.experiment.behaviors.reports_gossip_bias:
-        yield ReportBias(loop)
+    yield ReportBias(loop)

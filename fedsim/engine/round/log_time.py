@@ -10,7 +10,7 @@ from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.next_start import announce_next_start
 from fedsim.engine.round.plugin_metrics import REPLACED
-from fedsim.metrics.doubts import IGNORED_WAITING, MIXED_CLOCKS, OVERRUNS, UNEQUAL_ROUNDS
+from fedsim.metrics.doubts import MIXED_CLOCKS, OVERRUNS, UNEQUAL_ROUNDS
 from fedsim.metrics.measured.time import VIRTUAL_S, VIRTUAL_WORK_S
 from fedsim.metrics.summary_types import Summary
 from fedsim.participation.traces.nesting import find_traces
@@ -31,8 +31,6 @@ def find_time_doubt(experiment: Experiment) -> str | None:
     has_trace = any(find_traces(experiment.process))
     if not has_trace or experiment.clock is None or experiment.scenario.buffered_server is not None:
         return None
-    if not experiment.behaviors.counts_time_on_log:
-        return IGNORED_WAITING
     return UNEQUAL_ROUNDS if find_round_length(experiment.process) is None else None
 
 

@@ -13,7 +13,7 @@ from fedsim.participation.buffered.simulator import AsyncParticipationSimulator
 def has_time_budget(loop: AnyRoundLoop) -> bool:
     """Return whether the start of the next round can end the run."""
     stop = loop.experiment.scenario.stop
-    return stop is not None and stop.max_virtual_s is not None and loop.experiment.behaviors.keeps_time_budget
+    return stop is not None and stop.max_virtual_s is not None
 
 
 def announce_next_start(loop: AnyRoundLoop, start_s: float | None) -> None:

@@ -62,7 +62,7 @@ class RunSelection(RoundFeature):
         self._log = np.zeros(0, np.int64)
         self._rates = None
         if (availability := self.experiment.availability) is not None:
-            self._rates = choose_ranking(availability, availability.probabilities, self.experiment.behaviors)
+            self._rates = choose_ranking(availability, availability.probabilities)
 
     def _find_holder(self, state: RunState[Any]) -> Any:
         """Return the object with the field `selection`. The checkpoints of a server keep it in the progress."""

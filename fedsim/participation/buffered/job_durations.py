@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from fedsim.core.codec import VALUE_BYTES
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.message_account import MessageAccount, RoundMessages
@@ -32,15 +31,12 @@ class JobDurations:
     clock : the devices' speeds, without jitter.
     local_steps : (N,) each client's number of steps.
     messages : those of the first round. The account has the later changes of the downloads.
-    has_old_sizes : whether release 0.3 or an earlier one began the run. Its checkpoints hold the jobs of a schedule
-        that was simulated with that release's sizes.
     """
 
     clock: VirtualClock
     local_steps: Ids
     account: MessageAccount
     messages: RoundMessages
-    has_old_sizes: bool = False
     _tables: dict[tuple[int | None, bool], Vector] = field(default_factory=dict)
 
     def __call__(self, client: int, version: int, is_first: bool) -> float:
@@ -57,8 +53,6 @@ class JobDurations:
 
     def _compute_seconds(self, clients: Ids, version: int, downloads: int | None, is_first: bool) -> Vector:
         steps = self.local_steps[clients]
-        if self.has_old_sizes:
-            return self.clock.compute_completion_seconds(1, clients, steps, *self._estimate_old_sizes())
         sizes = self._count_bytes(clients, version, downloads, is_first)
         return self.clock.compute_completion_seconds(1, clients, steps, *sizes)
 
@@ -75,10 +69,3 @@ class JobDurations:
         down = self.account.count_download_bytes(version + 1, clients, messages)
         up = self.account.count_upload_bytes(version + 1, clients, messages, is_first)
         return down, up
-
-    def _estimate_old_sizes(self) -> tuple[int, float]:
-        layout = self.account.layout
-        vector_bytes = VALUE_BYTES * layout.size
-        update_bytes = self.account.count_upload_bytes(1, np.zeros(1, np.int64), RoundMessages(), False).item()
-        further = vector_bytes * (len(self.messages.uploads) - 1) / max(1, layout.nbytes)
-        return layout.nbytes + vector_bytes * len(self.messages.downloads), update_bytes * (1 + further)

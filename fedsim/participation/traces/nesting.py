@@ -8,7 +8,6 @@ from sys import maxsize
 
 import numpy as np
 
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.client_names import UNKNOWN
 from fedsim.core.contracts import Ids, ParticipationProcess, Vector
 from fedsim.core.rng import Mask
@@ -126,9 +125,9 @@ def compute_time_online(process: ParticipationProcess) -> Vector | None:
     return _compute_shares(process) if any(find_traces(process)) else None
 
 
-def choose_ranking(process: ParticipationProcess, probabilities: Vector | None, behaviors: Behaviors) -> Vector | None:
+def choose_ranking(process: ParticipationProcess, probabilities: Vector | None) -> Vector | None:
     """Return the rates that sort the clients into tenths: their `probabilities`, or else their time online."""
-    if probabilities is not None or not behaviors.ranks_by_time_online:
+    if probabilities is not None:
         return probabilities
     shares = compute_time_online(process)
     return None if shares is None or np.isnan(shares).any() else shares
