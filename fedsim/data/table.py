@@ -15,7 +15,7 @@ from fedsim.data.reading.table_options import TableOptions
 class Table(TableOptions):
     """A table with one example per row: CSV or other delimited text, Excel (.xlsx), JSON, JSON Lines or Parquet.
 
-    The encoding, delimiter, decimal mark, header row and compression are detected. By default, the features are the
+    The delimiter, decimal mark and header row are detected. By default, the features are the
     columns of numbers. Text, booleans and whole numbers in the label column are classes, and other numbers are
     regression targets. `task: {loss: mse}` makes whole numbers regression targets too. For the model `huggingface`,
     the input is the column `text`, or the columns `prompt` and `response`. With `window`, an example is a window of

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
@@ -40,8 +40,8 @@ class Text(DatasetConfig):
 
     dataset: Literal["text"] = "text"
     path: InputPath
-    """A text file (UTF-8, UTF-16 or cp1252), or a .npy file with a one-dimensional array of token ids. The path is
-    relative to the scenario file."""
+    """A text file, or a .npy file with a one-dimensional array of token ids. The path is relative to the scenario
+    file."""
     window: Annotated[int, Ge(1)] = 32
     """The number of tokens in one example (the sequence length)."""
     stride: Annotated[int, Ge(1)] | None = None
@@ -59,6 +59,8 @@ class Text(DatasetConfig):
     alphabet: Alphabet = field(default=None, metadata=ADDED_LATER)
     """`leaf` numbers the characters by LEAF's alphabet of 80, and reads any other character as a space. The default
     numbers those that occur."""
+    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for conflicting options of a text dataset."""
@@ -97,7 +99,7 @@ class Text(DatasetConfig):
 
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
         """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
-        text = _read_text(path)
+        text = _read_text(path, self.encoding)
         if self.client is not None and self.client not in text and not is_loading_saved_scenario():
             raise ScenarioError(
                 f"data.client: the separator {self.client!r} does not occur in {path}; write any line break in it "
@@ -132,14 +134,12 @@ class Text(DatasetConfig):
         return np.split(tokens, ends)
 
 
-def _read_text(path: Path) -> str:
+def _read_text(path: Path, encoding: str | None) -> str:
     """Return the text of a file, with Unix line breaks."""
     from fedsim.tabular.decoding import decode, read_bytes
 
     try:
-        if not get_behaviors().skips_byte_order_mark:
-            return path.read_bytes().decode("utf-8").replace("\r\n", "\n")
-        text = decode(read_bytes(path), path)
-    except (ReadError, OSError, UnicodeDecodeError) as error:
-        raise ScenarioError(f"data.path: {error}") from error
+        text = decode(read_bytes(path), path, encoding)
+    except ReadError as error:
+        raise ScenarioError(f"data.{error.option or 'path'}: {error}") from error
     return text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")

@@ -28,7 +28,13 @@ NUMBER_START = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
 def read_edges(
-    path: Path, num_clients: int, names: ClientNames | None = None, ids: ClientIds | None = None, *, strict: bool = True
+    path: Path,
+    num_clients: int,
+    names: ClientNames | None = None,
+    ids: ClientIds | None = None,
+    encoding: str | None = None,
+    *,
+    strict: bool = True,
 ) -> npt.NDArray[np.int64]:
     """Read the edges of a graph from a text file or spreadsheet, as an array with two client ids per row.
 
@@ -46,8 +52,8 @@ def read_edges(
     ScenarioError : a row is not an edge between two clients. The message gives the lines of the first twenty such rows.
     """
     names = names or ClientNames()
-    named = None if names.names is None or ids == "positions" else _read_named_rows(path, names)
-    rows, skipped = named or _read_edge_rows(path)
+    named = None if names.names is None or ids == "positions" else _read_named_rows(path, names, encoding)
+    rows, skipped = named or _read_edge_rows(path, encoding)
     incomplete = [] if strict else [line for line, fields in rows if len(fields) < 2]
     if not strict:
         rows = [(line, fields[:2]) for line, fields in rows if len(fields) >= 2]
@@ -72,10 +78,10 @@ def look_up_ends(path: Path, rows: list[Record], labels: list[str], match: Clien
     return np.array(edges, np.int64).reshape(-1, 2)
 
 
-def _read_named_rows(path: Path, names: ClientNames) -> tuple[list[Record], str | None] | None:
+def _read_named_rows(path: Path, names: ClientNames, encoding: str | None) -> tuple[list[Record], str | None] | None:
     """Return what `_read_edge_rows` does for a file with names of clients, which may contain spaces; else None."""
-    candidates = list_table_format_candidates(path)
-    candidates += list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))
+    candidates = list_table_format_candidates(path, TableFormatOptions(encoding))
+    candidates += list_table_format_candidates(path, TableFormatOptions(encoding, ANY_DELIMITER))
     best: list[Record] = []
     known: set[str] = set()
     for candidate in candidates:
@@ -92,37 +98,39 @@ def _read_named_rows(path: Path, names: ClientNames) -> tuple[list[Record], str 
             known = found
     if not known:
         return None
-    if by_header := _read_rows_by_header(path, best):
+    if by_header := _read_rows_by_header(path, best, encoding):
         return by_header
     start = next(index for index, (_, fields) in enumerate(best) if not known.isdisjoint(fields))
     return best[start:], describe_skipped_lines({ABOVE: [line for line, _ in best[:start]][:-1]})
 
 
-def _read_rows_by_header(path: Path, rows: list[Record]) -> tuple[list[Record], str | None] | None:
+def _read_rows_by_header(
+    path: Path, rows: list[Record], encoding: str | None
+) -> tuple[list[Record], str | None] | None:
     for _, fields in rows[:SAMPLE_ROWS]:
         for ends in HEADERS:
             if set(ends) <= set(map(normalize_column_name, fields)):
-                named, warning = _read_source_target_columns(path, ends)
+                named, warning = _read_source_target_columns(path, ends, encoding)
                 if named:
                     return named, warning
     return None
 
 
-def _read_edge_rows(path: Path) -> tuple[list[Record], str | None]:
+def _read_edge_rows(path: Path, encoding: str | None) -> tuple[list[Record], str | None]:
     """Return the rows of an edge list file without its titles and header, and a warning about skipped rows.
 
     Each row has two client ids, followed by a weight if the file has one.
     """
     sheets = [
         [(line, _clean_edge_row_cells(cells)) for line, cells in candidate.records()]
-        for candidate in list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))
+        for candidate in list_table_format_candidates(path, TableFormatOptions(encoding, ANY_DELIMITER))
     ]
     records = max(sheets, key=lambda sheet: sum(bool(fields and _ID.fullmatch(fields[0])) for _, fields in sheet))
     rows = [(line, fields) for line, fields in records if fields]
     # Titles and the header have no number among their first two fields.
     numeric = (index for index, (_, fields) in enumerate(rows) if any(map(NUMBER_START.match, fields[:2])))
     start = next(numeric, 0)
-    if by_header := _read_rows_by_header(path, rows):
+    if by_header := _read_rows_by_header(path, rows, encoding):
         return by_header
     end = rows[-1][0] if rows else 0
     skipped = {
@@ -141,9 +149,11 @@ def _clean_edge_row_cells(cells: list[str]) -> list[str]:
     return drop_trailing_empty_cells([*fields[:-1], fields[-1].removesuffix("{}")])
 
 
-def _read_source_target_columns(path: Path, ends: tuple[str, str]) -> tuple[list[Record], str | None]:
+def _read_source_target_columns(
+    path: Path, ends: tuple[str, str], encoding: str | None
+) -> tuple[list[Record], str | None]:
     """Read the edges from two named columns, such as `source` and `target`. There are none if a column is missing."""
-    cells = read_cells(path, ends)
+    cells = read_cells(path, ends, TableFormatOptions(encoding))
     source, target, weight = (find_matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
     if not (source and target):
         return [], None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import re
+from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -63,15 +64,19 @@ class EdgeTable:
         return next((own[name] for name in names if name in own), None)
 
 
-def read_edge_table(path: Path, num_clients: int, names: ClientNames, *, has_times: bool) -> EdgeTable | None:
+def read_edge_table(
+    path: Path, num_clients: int, names: ClientNames, encoding: str | None, *, has_times: bool
+) -> EdgeTable | None:
     """Read a graph file, or return None if it is a plain list of pairs."""
     content = read_bytes(path)
-    # Without a byte order mark and zero bytes, ASCII reads the same in all Unicode encodings.
-    head = content[:16384].replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xfe\xff")
+    if encoding is not None:
+        # A file that was converted often still declares its former encoding.
+        content = re.sub(r"^<\?xml[^>]*>", "", decode(content, path, encoding)).encode()
+    head = content[:16384].removeprefix(BOM_UTF8)
     if format := next((name for name, pattern in _FORMATS.items() if re.search(pattern, head)), None):
         return _read_with_networkx(path, content, format, num_clients, names)
-    candidates = list_table_format_candidates(path)
-    spaced = list_table_format_candidates(path, TableFormatOptions(delimiter=ANY_DELIMITER))[0]
+    candidates = list_table_format_candidates(path, TableFormatOptions(encoding))
+    spaced = list_table_format_candidates(path, TableFormatOptions(encoding, ANY_DELIMITER))[0]
     for candidate in (*candidates, spaced):
         with suppress(ReadError):
             if table := _read_below_commented_header(path, candidate, names):
@@ -83,7 +88,7 @@ def read_edge_table(path: Path, num_clients: int, names: ClientNames, *, has_tim
             sample += (row for row in islice(candidate.records(), SAMPLE_ROWS) if not is_blank_row(row[1]))
         for (_, header), (_, first) in pairwise(sample):
             if ends := find_ends(header, first, names):
-                cells = read_cells(path, [header[k].strip() for k in ends])
+                cells = read_cells(path, [header[k].strip() for k in ends], TableFormatOptions(encoding))
                 if cells.skipped:
                     warn_once(path, cells.skipped)
                 columns = map(cells.get_column, range(len(cells.names)))
@@ -200,9 +205,6 @@ def _read_with_networkx(path: Path, content: bytes, format: str, num_clients: in
         raise ReadError(path, f"is a {format} file; convert it to GraphML, for example with networkx.write_graphml")
     try:
         if format == "GraphML":
-            if b"\0" in content[:4]:
-                # A file that was converted to UTF-16 often still declares UTF-8.
-                content = re.sub(r"^<\?xml[^>]*>", "", decode(content, path)).encode()
             graph = nx.read_graphml(io.BytesIO(content))
         else:
             # Many GML files repeat an edge without declaring a multigraph.

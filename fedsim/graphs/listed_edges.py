@@ -89,19 +89,24 @@ class ListedEdges:
 
 
 def read_listed_edges(
-    path: Path, world: EnvironmentInfo, ids: ClientIds | None, directed: bool | None, round_s: float | None
+    path: Path,
+    world: EnvironmentInfo,
+    ids: ClientIds | None,
+    directed: bool | None,
+    round_s: float | None,
+    encoding: str | None,
 ) -> ListedEdges:
     """Read a graph file with the options of `EdgeList`, and warn about the columns that are not used."""
     count = world.num_clients
     names = world.client_names
-    table = read_edge_table(path, count, names, has_times=round_s is not None)
+    table = read_edge_table(path, count, names, encoding, has_times=round_s is not None)
     time = None if table is None else table.find_column(TIME)
     if round_s is not None and time is None:
         found = list_names([*table.columns]) if table and table.columns else "nothing"
         text = f"has no times: expected a column time, timestamp or start, and found {found} beside the clients"
         raise ReadError(path, f"{text}; name the column of times, or remove `round_s`")
     if table is None:
-        return ListedEdges.create(count, read_edges(path, count, names, ids), bool(directed))
+        return ListedEdges.create(count, read_edges(path, count, names, ids, encoding), bool(directed))
     pairs = _find_clients(path, table, world, ids, may_renumber=time is not None or table.nodes is not None)
     direction, is_directed = _read_directions(path, table)
     used = {direction}

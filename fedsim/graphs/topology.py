@@ -258,6 +258,8 @@ class EdgeList(Topology):
     """Whether models go only from an edge's first client to its second. By default, they do if the file says so."""
     round_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
     """For timed contacts: the seconds of a round. Round 1 begins at the first contact, and the list repeats."""
+    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
 
     def __post_init__(self) -> None:
         if self.round_s is not None:
@@ -315,10 +317,12 @@ def _read_edges(topology: EdgeList, count: int, names: ClientNames, folder: str,
     path = resolve_path(topology.path, folder)
     if names.reads_only_pairs:
         # A stored run may have weights: release 0.1 ignored them.
-        pairs = read_edges(path, count, names, topology.client_ids, strict=not names.is_stored_reading)
+        pairs = read_edges(
+            path, count, names, topology.client_ids, topology.encoding, strict=not names.is_stored_reading
+        )
         return ListedEdges.create(count, pairs, directed=False)
     world = EnvironmentInfo(0, count, client_names=names)
-    return read_listed_edges(path, world, topology.client_ids, topology.directed, topology.round_s)
+    return read_listed_edges(path, world, topology.client_ids, topology.directed, topology.round_s, topology.encoding)
 
 
 def has_directed_edges(topology: Topology, world: EnvironmentInfo) -> bool:

@@ -89,6 +89,8 @@ class Devices(TracksExplicitKeys):
     keeps its own `size`, unless the top level has `select`. A lot decides between replies that arrive together."""
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
+    encoding: str | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
     late: Literal["drop", "partial"] = field(default="drop", metadata=ADDED_LATER)
@@ -171,7 +173,7 @@ class Devices(TracksExplicitKeys):
             return fedscale.read_speeds(path, world, self.batch_size, self.client_ids)
         from fedsim.participation.numeric_table import find_client_rows, read_client_table
 
-        table = read_client_table(path, _SPEEDS, world, self.client_ids, self.decimal)
+        table = read_client_table(path, _SPEEDS, world, self.client_ids, self.decimal, self.encoding)
         problems = []
         for name in _SPEEDS:
             problems += table.build_invalid_row_errors(table.columns[name] <= 0, name, lambda row: "must be positive")

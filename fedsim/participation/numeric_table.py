@@ -18,6 +18,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.columns import USUAL_NAMES
 from fedsim.tabular.cells import TableCells, find_matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
+from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.numbers import DecimalMark, NumberParser
 from fedsim.tabular.skipped_rows import warn_about_reading, warn_once
 from fedsim.tabular.text_column import TextColumn
@@ -70,6 +71,7 @@ def read_client_table(
     world: EnvironmentInfo,
     ids: ClientIds | None,
     decimal: DecimalMark | None,
+    encoding: str | None,
     *,
     client: str = "client",
     label_hint: str = "",
@@ -80,7 +82,7 @@ def read_client_table(
     The row of an unknown client is left out, and recorded as an error like a row that cannot be read. A user without
     a training row needs no valid values, and is left out too.
     """
-    table = read_table(path, names, decimal, label=client, label_hint=label_hint, percent=percent)
+    table = read_table(path, names, decimal, encoding, label=client, label_hint=label_hint, percent=percent)
     distinct = list(dict.fromkeys(table.labels))
     match = world.client_names.find(distinct, world.num_clients, ids, needs_all=True)
     position_of = dict(zip(distinct, match.positions, strict=True))
@@ -123,6 +125,7 @@ def read_table(
     path: Path,
     names: tuple[str, ...],
     decimal: DecimalMark | None = None,
+    encoding: str | None = None,
     *,
     label: str | None = None,
     label_hint: str = "",
@@ -141,7 +144,7 @@ def read_table(
     """
     # Every format of `fedsim.tabular` is supported.
     names = (label, *names) if label else names
-    cells = read_cells(path, names)
+    cells = read_cells(path, names, TableFormatOptions(encoding))
     matches = [find_matching_columns(cells.names, name) for name in names]
     if label == "client" and not matches[0]:
         matches[0] = [index for name in USUAL_NAMES[label] for index in find_matching_columns(cells.names, name)]

@@ -17,7 +17,13 @@ from fedsim.tabular.numbers import DecimalMark
 
 
 def read_probabilities(
-    path: Path, column: str, client: str, world: EnvironmentInfo, ids: ClientIds | None, decimal: DecimalMark | None
+    path: Path,
+    column: str,
+    client: str,
+    world: EnvironmentInfo,
+    ids: ClientIds | None,
+    decimal: DecimalMark | None,
+    encoding: str | None,
 ) -> Vector:
     """Return the probabilities of `world`'s clients. A group takes its rows from a table of all clients."""
     clients = np.arange(world.num_clients)
@@ -25,7 +31,9 @@ def read_probabilities(
         clients = world.members[clients]
         world = world.outer
     hint = "; name the column that identifies the clients with the option `client:`"
-    table = read_client_table(path, (column,), world, ids, decimal, client=client, label_hint=hint, percent=True)
+    table = read_client_table(
+        path, (column,), world, ids, decimal, encoding, client=client, label_hint=hint, percent=True
+    )
     # The clients of other groups need no value.
     unread = world.client_names.find(list(table.unread_labels.values()), world.num_clients, ids).positions
     spared = set(compress(table.unread_labels, ~np.isin(unread, np.append(clients, UNKNOWN))))

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from fedsim.tabular.decoding import decode, is_excel_workbook, read_bytes
+from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.json_rows import is_json, iterate_json_records
 from fedsim.tabular.row_readers import Record, iterate_text_records
@@ -21,7 +21,7 @@ _SEP_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(?=[\r\n])', re.IGNORECASE)
 
 @dataclass(frozen=True)
 class TableFormatOptions:
-    """The format options that the user gave for a table file. An option that is None is detected automatically."""
+    """The user's options for a table file. None means UTF-8, or that the option is detected."""
 
     encoding: str | None = None
     delimiter: str | None = None
@@ -60,16 +60,16 @@ def list_table_format_candidates(path: Path, dialect: TableFormatOptions = AUTO_
     ReadError : the file cannot be read or decoded.
     """
     content = read_bytes(path)
-    if is_excel_workbook(content):
+    if content.startswith(b"PK\x03\x04") and b"xl/workbook." in content:
         sheets = read_worksheets(content, path, dialect.sheet)
         return [TableFormatCandidate(one.rows.__iter__, sheet=name, worksheet=one) for name, one in sheets.items()]
     if dialect.sheet is not None:
         raise ReadError(path, "is not an Excel workbook; remove `sheet`", option="sheet")
     if content.startswith(b"\x93NUMPY"):
         raise ReadError(path, "is a NumPy array, and no table; save it as CSV, for example with `numpy.savetxt`")
+    if content.startswith(b"\xd0\xcf\x11\xe0"):
+        raise ReadError(path, "is an old or encrypted Excel file; save it as .xlsx without a password, or as CSV")
     text = decode(content, path, dialect.encoding)
-    if "\x00" in text:
-        raise ReadError(path, "is not a text file")
     suffixes = {suffix.lower() for suffix in path.suffixes}
     if is_json(text, suffixes):
         return [TableFormatCandidate(partial(iterate_json_records, text, path, dialect.text_columns), text)]

@@ -55,7 +55,7 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
         ("abc" * 5, {"clients": 5}, "data.window: client 0 has only 3 "),
         ("abc" * 20, {"clients": 4, "test_fraction": 0.05}, "data.test_fraction: .* 8 tokens"),
         ("", {"clients": 1}, "is empty"),
-        (b"\xff\xfe\x00", {"clients": 1}, "is not a text file"),
+        (b"\xff\xfe\x00", {"clients": 1}, "data.encoding"),
         ("abcdefghijk|" * 3, {"clients": 2, "client": "|"}, "data.clients: 2 given, but"),
         (
             "abcdefghijk|" * 3,

@@ -42,7 +42,9 @@ def test_numbered_nodes_keep_their_order(write, nodes, file, caplog):
 @pytest.mark.parametrize("write", WRITERS)
 def test_named_nodes_find_their_clients(write, file, caplog):
     write(nx.DiGraph([("Oslo", "São Paulo", {"weight": 2}), ("São Paulo", "Bern"), ("Bern", "Oslo")]), file)
-    file.write_bytes(gzip.compress(file.read_bytes()))
+    packed = gzip.compress(file.read_bytes())
+    file = file.with_suffix(".gz")
+    file.write_bytes(packed)
     assert read_arcs(file, names=ClientNames(("São Paulo", "Oslo", "Bern"))) == {(1, 0), (0, 2), (2, 1)}
     assert "'weight'" in caplog.text
     assert read_arcs(file) == {(0, 1), (1, 2), (2, 0)}
@@ -137,7 +139,7 @@ def test_names_of_clients_are_no_header(names, file):
 def test_encodings_and_comments_do_not_hide_the_format(write, encoding, file):
     write(nx.path_graph(3), file)
     file.write_text(file.read_text().replace("graph [", "graph [ # a path\n # of three"), encoding, newline="\r\n")
-    assert read_arcs(file) == PATH
+    assert read_arcs(file, encoding=None if encoding.startswith("utf-8") else encoding) == PATH
 
 
 def test_contact_lasts_until_its_end(file):

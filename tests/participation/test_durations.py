@@ -274,7 +274,7 @@ LENGTHS = {
 }
 WRITERS = {
     "log.csv": lambda log, path: log.to_csv(path, index=False),
-    "comma.csv": lambda log, path: log.to_csv(path, sep=";", decimal=",", encoding="utf-16"),
+    "comma.csv": lambda log, path: log.to_csv(path, sep=";", decimal=",", encoding="utf-8-sig"),
     "log.xlsx": lambda log, path: log.to_excel(path, index=False),
     "log.json": lambda log, path: log.to_json(path, orient="records", date_format="iso"),
     "log.jsonl": lambda log, path: log.to_json(path, orient="records", lines=True, date_format="iso", date_unit="ns"),

@@ -191,7 +191,7 @@ def test_all_labels_train_with_all_users_and_a_study_reads_the_log_once(folder, 
 
 SAVED_AGAIN = {
     "German": lambda frame, path: frame.to_csv(path, index=False, sep=";", decimal=",", lineterminator="\r\n"),
-    "Unicode text": lambda frame, path: frame.to_csv(path, index=False, sep="\t", encoding="utf-16", na_rep="#N/A"),
+    "tabs": lambda frame, path: frame.to_csv(path, index=False, sep="\t", na_rep="#N/A"),
     "quoted": lambda frame, path: frame.to_csv(
         path, index=False, quoting=1, encoding="utf-8-sig", float_format="%.15g"
     ),

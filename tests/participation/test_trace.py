@@ -165,7 +165,7 @@ def test_a_window_beyond_the_given_length_is_rejected(tmp_path: Path) -> None:
         (b"\n \n", "trace.csv:1:1: is empty"),
         (b"0,0,10\n", "trace.csv:1:1: the header '0,0,10'"),
         (b"client,came,went\n0,0,1\n", "`columns`"),
-        (b"\x89PNG\x00\x01", "is not a text file"),
+        (b"\x89PNG\x00\x01", "is not text in UTF-8"),
     ],
 )
 def test_file_that_is_not_a_trace_is_rejected(tmp_path: Path, content: bytes, expected_text: str) -> None:

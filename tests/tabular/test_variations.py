@@ -107,10 +107,6 @@ def tarred(content: bytes) -> bytes:
 
 VARIATIONS = {
     "byte order mark": Saved(encoding="utf-8-sig"),
-    "UTF-16": Saved(encoding="utf-16", delimiter="\t", suffix=".txt", newline="\r\n"),
-    "UTF-16 without a mark": Saved(encoding="utf-16-le"),
-    "UTF-16 big-endian": Saved(encoding="utf-16-be"),
-    "cp1252": Saved(encoding="cp1252", above=("Übersicht",)),
     "CRLF": Saved(newline="\r\n"),
     "CR": Saved(newline="\r"),
     "semicolons": Saved(delimiter=";"),
@@ -208,7 +204,10 @@ def test_a_text_file_gives_the_same_tokens_in_every_encoding(encoding: str, newl
     text = "Ein Kahn fuhr flußabwärts – und zurück.\n" * 9
     (tmp_path / "clean.txt").write_bytes(text.encode())
     (tmp_path / "saved.txt").write_bytes(text.replace("\n", newline).encode(encoding))
-    clean, saved = (Text(path=name, window=8, clients=2).load(1, str(tmp_path)) for name in ("clean.txt", "saved.txt"))
+    clean, saved = (
+        Text(path=name, window=8, clients=2, encoding=stated).load(1, str(tmp_path))
+        for name, stated in (("clean.txt", None), ("saved.txt", encoding))
+    )
     assert_identical([saved.x, saved.y, saved.num_classes], [clean.x, clean.y, len(set(text))])
 
 
@@ -255,8 +254,7 @@ def test_other_columns_show_the_decimal_mark(text: str, expected: float | None, 
         (b'a,y\n1,"open\n2,b\n', "path"),
         (b"a,y\n1,b\n3,5,b\n", "path"),
         (b"a,y\n", "path"),
-        (b"\x00\x01\x02\xff\xfe\x03", "path"),
-        (gzip.compress(b"a,y\n1,2\n")[:-9], "path"),
+        (b"\x00\x01\x02\xff\xfe\x03", "encoding"),
         (b"PK\x03\x04xl/workbook.xml", "path"),
         (b'{"a": 1, "y": 2}\n{"a": \n', "path"),
         (b"a,b,Y2\n1.5,2,n\n2.5,3,y\n3.5,4,n\n", "label"),
@@ -280,6 +278,13 @@ def test_encoding_delimiter_and_sheet_can_be_given(tmp_path: Path) -> None:
     table = Table(path="t.xlsx", label="y", clients=1)
     assert [key for key, _ in table.find_problems_in(str(tmp_path))] == ["sheet"]
     assert replace(table, sheet="Other").load(1, str(tmp_path)).values.tolist() == ["second"]
+
+
+@pytest.mark.parametrize("suffix", [".csv.gz", ".csv.bz2", ".csv.xz", ".csv.zst", ".zip", ".tgz"])
+def test_a_damaged_archive_is_rejected(suffix: str, tmp_path: Path) -> None:
+    path = tmp_path / f"t{suffix}"
+    path.write_bytes(gzip.compress(b"a,y\n1,2\n")[:-12])
+    assert [key for key, _ in Table(path=str(path), label="y", clients=1).find_problems_in(".")] == ["path"]
 
 
 @pytest.mark.parametrize(
@@ -311,6 +316,7 @@ def dialects(draw: st.DrawFn) -> Saved:
         return draw(st.sampled_from(values))
 
     decimal = one_of(".", ",")
+    suffix, pack = one_of((".csv", bytes), (".csv.gz", gzip.compress), (".zip", zipped))
     return Saved(
         encoding=one_of("utf-8", "utf-8-sig", "utf-16", "utf-16-be", "cp1252"),
         delimiter=one_of(",", ";", "\t", "|"),
@@ -325,7 +331,8 @@ def dialects(draw: st.DrawFn) -> Saved:
         header=one_of(str, str.upper, " {} ".format),
         extra=one_of(None, ("", "")),
         sep_line=draw(st.booleans()),
-        pack=one_of(bytes, gzip.compress, zipped),
+        suffix=suffix,
+        pack=pack,
     )
 
 
@@ -341,7 +348,7 @@ def test_a_table_in_a_random_dialect_is_read_back(saved: Saved, body: list[Any],
     body = [*body, ("other", 0, 0)] * 5
     with TemporaryDirectory() as folder:
         path = saved.write(Path(folder), [[row[index] for index in order] for row in [("y", "a", "b"), *body]])
-        table = Table(path=str(path), label="y", features=("a", "b"), clients=1)
+        table = Table(path=str(path), label="y", features=("a", "b"), clients=1, encoding=saved.encoding)
         if problems := dict(table.find_problems_in(".")):
             assert list(problems) == ["decimal"]
             assert re.search(r"'-?[1-9]\d{0,2}[.,]\d{3}'", problems["decimal"])

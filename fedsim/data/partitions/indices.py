@@ -11,11 +11,13 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import get_behaviors
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import Mask
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
 from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.division import Division, Pool
 from fedsim.data.partitions.split_file import Split, parse_split
+from fedsim.tabular.errors import ReadError
 from fedsim.tabular.skipped_rows import warn_about_reading
 
 _KEY = "data.partition.path: "
@@ -58,6 +60,8 @@ class Indices(PooledDataPartition):
     to the dataset's separate test set. Without a separate test set, an index is a position among all examples. The
     global test set is then the `test` lists, or else the examples that no client lists, with a warning, or else
     `test_fraction` of the examples."""
+    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
     folder: str = field(default=".", compare=False, repr=False, metadata={"internal": True})
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -148,10 +152,11 @@ class Indices(PooledDataPartition):
         return indices
 
     def _read(self) -> Split:
+        path = resolve_path(self.path, self.folder)
         try:
-            return parse_split(
-                resolve_path(self.path, self.folder).read_bytes(), has_parts=get_behaviors().splits_saved_examples
-            )
+            return parse_split(path.read_bytes(), path, self.encoding, has_parts=get_behaviors().splits_saved_examples)
+        except ReadError as error:
+            raise ScenarioError(f"{_KEY}{error}") from None
         except OSError as error:
             raise self._error(f"cannot be read: {error.strerror}") from None
         except ValueError as error:

@@ -9,10 +9,12 @@ import reprlib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
+from pathlib import Path
 from typing import Any
 
 from fedsim.core.client_names import parse_whole_number
 from fedsim.plugins.python_parser import PARSER_LOCK
+from fedsim.tabular.decoding import decode
 
 _PART = re.compile(r"(?:(train)(?:ing)?|(test)(?:ing)?|(val)(?:id|idation)?)(?:[_ -]?(?:set|ids?|idxs?|indices))?")
 _PICKLE = re.compile(rb"\x80[\x02-\x05]|\([dl]p[0-9]+\n|[}\]]q[\x00\x01]")
@@ -42,16 +44,16 @@ class Split:
 
 
 @lru_cache(maxsize=2)
-def parse_split(content: bytes, *, has_parts: bool = True) -> Split:
-    """Parse a file's content, or raise ValueError. Without `has_parts`, train, val and test are clients.
+def parse_split(content: bytes, path: Path, encoding: str | None = None, *, has_parts: bool = True) -> Split:
+    """Parse a file's content, or raise ValueError or ReadError. Without `has_parts`, train and test are clients.
 
-    >>> split = parse_split(b"{'Oslo': {'train': array([0, 3]), 'test': [1]}}")
+    >>> split = parse_split(b"{'Oslo': {'train': array([0, 3]), 'test': [1]}}", Path("split.txt"))
     >>> split.train, split.test
     ({'Oslo': [0, 3]}, {'Oslo': [1]})
     """
     split = Split()
     seen = set()
-    for client, part, value in _list_entries(_parse_value(content), has_parts=has_parts):
+    for client, part, value in _list_entries(_parse_value(content, path, encoding), has_parts=has_parts):
         owner = f"the key {part}" if client is None else f"client {client}"
         if (client, part) in seen:
             raise ValueError(f"{owner} is listed twice; join its lists")
@@ -125,16 +127,13 @@ def _reject_repeats(lists: dict[str, list[int]]) -> None:
             owners[index] = name
 
 
-def _parse_value(content: bytes) -> Any:
+def _parse_value(content: bytes, path: Path, encoding: str | None) -> Any:
     """Return the file's value, with `Pairs` for each mapping. No code in the file is run."""
     if _PICKLE.match(content):
         raise ValueError(f"is a pickle, which fedsim never loads because it can run code; {_SAVE_AS_JSON}")
     if content.startswith((b"\x93NUMPY", b"PK\x03\x04")):
         raise ValueError(f"is a file of NumPy or PyTorch, which may hold a pickle and is not loaded; {_SAVE_AS_JSON}")
-    try:
-        text = content.decode(json.detect_encoding(content))
-    except UnicodeError as error:
-        raise ValueError(f"is not JSON: {error}") from None
+    text = decode(content, path, encoding)
     try:
         return json.loads(text, object_pairs_hook=tuple)
     except (json.JSONDecodeError, RecursionError) as error:

@@ -92,7 +92,7 @@ class TableOptions(DatasetConfig):
     """Whether quotation marks enclose cells, as in CSV. With `false`, they are ordinary characters, as in many
     tab-separated files. By default this is detected, with a warning if it is unclear."""
     encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
-    """The text encoding, e.g. cp1251 or shift_jis, if it is not UTF-8, UTF-16 or cp1252."""
+    """The text encoding of the files, such as cp1252 or utf-16, if it is not UTF-8."""
     sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The name of the sheet to read from an Excel workbook. The default is the sheet that has the label column."""
     text: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)

@@ -179,7 +179,7 @@ def _convert_read_error(error: ReadError, main: list[Path]) -> ColumnError:
     """Convert an error from reading a table file into an error that names the scenario option to change."""
     key = error.option or ("path" if error.path in main else "test_path")
     location = f"line {error.line} of {error.path}:" if error.line else str(error.path)
-    advice = f"; or set `data.{key}`" if key == "encoding" else ""
+    advice = ""
     if key == "quoting":  # The file may just as well be damaged.
         key = "path" if error.path in main else "test_path"
         advice = "; if quotes are part of the text, set `data.quoting: false`"

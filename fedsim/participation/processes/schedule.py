@@ -64,6 +64,8 @@ class Schedule(Participation):
     first column the clients. The path is relative to the scenario file."""
     client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
+    encoding: str | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
     known_probabilities: tuple[Annotated[float, Ge(0), Le(1)], ...] | None = field(
         default=None, metadata=ADDED_LATER, repr=False
     )
@@ -121,7 +123,7 @@ class Schedule(Participation):
         """Read the file that lists each round's participants. Return (schedule, None), or (None, error message)."""
         path = resolve_path(str(self.file), world.folder)
         try:
-            saved = read_schedule(path, world, self.client_ids)
+            saved = read_schedule(path, world, self.client_ids, self.encoding)
         except ScenarioError as error:
             return None, str(error)
         if saved.clients != world.num_clients:

@@ -123,7 +123,7 @@ class Trace(Participation):
     delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=ADDED_LATER)
     """The character between cells, if it is not a comma, semicolon, tab or `|`. A space means any number of spaces."""
     encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
-    """The text encoding, if it is not UTF-8, UTF-16 or cp1252."""
+    """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
     sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The sheet of an Excel workbook, if several have the log's columns."""
     quoting: bool | None = field(default=None, metadata=ADDED_LATER)

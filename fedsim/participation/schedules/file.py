@@ -117,7 +117,7 @@ def write_npz_atomically(path: Path, arrays: Mapping[str, Any]) -> None:
 
 
 def read_schedule(
-    path: str | Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None
+    path: str | Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None, encoding: str | None = None
 ) -> SavedSchedule:
     """Read and validate a schedule file or an availability matrix. Raise ScenarioError if it is unreadable or invalid.
 
@@ -132,7 +132,7 @@ def read_schedule(
         initial_signature = read_file_size_and_timestamps(os.fspath(path))
         if _is_table(path):
             is_stored = world is not None and world.client_names.is_stored_reading
-            available = read_matrix_as_in_0_5(path) if is_stored else read_matrix(path, world, ids)
+            available = read_matrix_as_in_0_5(path) if is_stored else read_matrix(path, world, ids, encoding)
             clients, rounds = available.shape
             matrix = np.packbits(available.T, axis=1)
             return SavedSchedule(rounds, clients, sha256(matrix.tobytes()).hexdigest(), matrix, path, initial_signature)

@@ -19,7 +19,7 @@ from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
 from fedsim.participation.membership import NamedGroupEnvironment
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
-from fedsim.tabular.formats import TableFormatCandidate, list_table_format_candidates
+from fedsim.tabular.formats import TableFormatCandidate, TableFormatOptions, list_table_format_candidates
 from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty_cells
 from fedsim.tabular.numbers import normalize_number_text
 from fedsim.tabular.row_readers import Record, iterate_text_records
@@ -48,14 +48,16 @@ class _Rows:
     header: Record | None
 
 
-def read_matrix(path: Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None) -> Mask:
+def read_matrix(
+    path: Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None, encoding: str | None = None
+) -> Mask:
     """Return who is available, as (clients, rounds). The rows are in the order of `world`'s clients, if it is given.
 
     Raises
     ------
     ScenarioError : a cell is not 0, 1, true or false, or the rows do not match the clients.
     """
-    records = _move_labels_first(_read_records(path))
+    records = _move_labels_first(_read_records(path, encoding))
     expected = _expect_rows(records, world) if isinstance(world, NamedGroupEnvironment) else world
     rows = _separate_names(records, expected and _expect_untrained_users(records, expected))
     if rows.header and _looks_like_row(rows.header[1]):
@@ -90,9 +92,9 @@ def _rate_format(candidate: TableFormatCandidate) -> tuple[float, int]:
     return bits / max(1, len(cells)), bits
 
 
-def _read_records(path: Path) -> list[Record]:
+def _read_records(path: Path, encoding: str | None) -> list[Record]:
     """Return the header, if there is one, and the clients' rows."""
-    candidates = list_table_format_candidates(path)
+    candidates = list_table_format_candidates(path, TableFormatOptions(encoding))
     first = candidates[0]
     if first.delimiter is not None:
         # NumPy's savetxt separates by spaces.
