@@ -12,7 +12,7 @@ from typing import Any
 from fedsim.compat.descriptors import HiddenAttribute, HiddenField, HiddenHelper
 from fedsim.compat.name_clashes import HIDDEN_OPTIONS, is_earlier_helper, is_unrelated_field
 from fedsim.compat.signatures import assigns_attribute, list_users_members
-from fedsim.compat.type_hints import get_annotations, signature
+from fedsim.plugins.type_hints import get_annotations, signature
 
 log = logging.getLogger("fedsim")
 

@@ -7,7 +7,7 @@ from functools import wraps
 from inspect import isfunction, unwrap
 from typing import Any
 
-from fedsim.compat.type_hints import signature
+from fedsim.plugins.type_hints import signature
 
 
 def accept_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:

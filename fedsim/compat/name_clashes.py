@@ -30,7 +30,7 @@ from fedsim.compat.signatures import (
     mentions,
     read_signature,
 )
-from fedsim.compat.type_hints import get_annotations, list_alternatives, signature
+from fedsim.plugins.type_hints import get_annotations, list_alternatives, signature
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any
 
-from fedsim.compat.type_hints import signature
+from fedsim.plugins.type_hints import signature
 
 
 def get_function(member: Any) -> Any:

@@ -18,7 +18,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Literal
 
-from fedsim.compat.type_hints import evaluate_annotations
 from fedsim.core.config.input_files import resolve_path
 from fedsim.plugins import registrations
 from fedsim.plugins.dataset_hash import hash_examples, hash_subset_of_examples
@@ -41,6 +40,7 @@ from fedsim.plugins.python_parser import PARSER_LOCK
 from fedsim.plugins.source_files import is_stdlib_or_site_packages_file
 from fedsim.plugins.stale_modules import find_files_edited_since_import
 from fedsim.plugins.start_method import keep_fork_as_default
+from fedsim.plugins.type_hints import evaluate_annotations
 from fedsim.plugins.typo_suggestions import did_you_mean
 
 OBJECT_PREFIX = "object"

@@ -15,9 +15,9 @@ from fedsim.compat.signatures import (
     list_users_members,
     read_signature,
 )
-from fedsim.compat.type_hints import get_annotations
 from fedsim.core.client_hooks import HOOK_METHODS, ClientHooks
 from fedsim.core.codec import Codec
+from fedsim.plugins.type_hints import get_annotations
 
 CLIENT_METHODS = {
     name: tuple(read_signature(getattr(ClientHooks, name)).parameters)

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fedsim.compat.type_hints import get_annotations
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.plugins.type_hints import get_annotations
 
 _KEYS_BY_LIMIT = {
     10**9: "planned_rounds",

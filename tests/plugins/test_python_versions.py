@@ -6,8 +6,8 @@ from types import ModuleType
 import pytest
 
 import fedsim
-from fedsim.compat.type_hints import ARE_LAZY
 from fedsim.core import ScenarioError
+from fedsim.plugins.type_hints import ARE_LAZY
 from tests.commands import fedsim as run_command
 from tests.plugins.test_every_hook import BASE
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import fx, nn
 
-from fedsim.compat.type_hints import evaluate_annotations
+from fedsim.plugins.type_hints import evaluate_annotations
 
 _TRACING = threading.Lock()
 

@@ -15,10 +15,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedsim.compat.type_hints import signature
 from fedsim.core import ScenarioError
 from fedsim.core.model_input_fields import ATTENTION_MASK, InputFields
 from fedsim.models.modules import torch_private
+from fedsim.plugins.type_hints import signature
 from fedsim.task.whole_output import attach_whole_output
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
