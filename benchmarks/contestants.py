@@ -79,7 +79,7 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
     from flwr.serverapp.strategy import FedAvg
     from flwr.simulation import run_simulation
 
-    from fedsim.metrics.summary import peak_rss_bytes
+    from fedsim.run_folder.formats.summary import peak_rss_bytes
 
     ends: list[float] = []
     peaks: list[int] = []
@@ -142,7 +142,7 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
     from pfl.metrics import Metrics
     from pfl.model.pytorch import PyTorchModel
 
-    from fedsim.metrics.summary import peak_rss_bytes
+    from fedsim.run_folder.formats.summary import peak_rss_bytes
 
     torch.set_num_threads(1)
     ends: list[float] = []
@@ -188,7 +188,7 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
 
 def jax(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
     """Run FedAvg with each round as one compiled JAX function."""
-    from fedsim.metrics.summary import peak_rss_bytes
+    from fedsim.run_folder.formats.summary import peak_rss_bytes
 
     return run_jax_rounds(workload, rounds, time.time), peak_rss_bytes()
 

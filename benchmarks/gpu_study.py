@@ -19,7 +19,7 @@ import numpy as np
 
 import fedsim
 from benchmarks.hosts.sleeping import build_scenario
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from tests.cluster.lab import Lab
 from tests.cluster.namespaces import network
 

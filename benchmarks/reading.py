@@ -18,7 +18,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from fedsim.metrics.summary import read_summary, write_summary
+from fedsim.run_folder.formats.summary import read_summary, write_summary
 from fedsim.run_folder.reader import read_folder
 from fedsim.store.database import Store
 

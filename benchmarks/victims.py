@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from fedsim.backends.ray.reaper import SESSION_VARIABLE as SESSION
 from fedsim.backends.ray.reaper import find_session_processes
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 
 MARK = "FEDSIM_TEST_MARK"
 

@@ -5,7 +5,6 @@ python docs/api.py
 
 from __future__ import annotations
 
-import ast
 import inspect
 import re
 from dataclasses import is_dataclass
@@ -21,7 +20,6 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_grid import ComparisonGrid
 from fedsim.analysis.explanation import Explanation
 from fedsim.analysis.phase.map import PhaseMap
-from fedsim.compat.tables import RENAMED
 from fedsim.study.sweep import Sweep
 
 FOLDER = Path(__file__).parent
@@ -71,18 +69,7 @@ def build_pages() -> dict[str, str]:
 
 
 def _collect_exports(module: ModuleType) -> dict[str, Any]:
-    """Return the objects that a module exports under their current names.
-
-    `__all__` is read from the source, because `fedsim.compat` adds the names of earlier releases to it on import.
-    """
-    statements = ast.parse(inspect.getsource(module)).body
-    (names,) = (
-        ast.literal_eval(statement.value)
-        for statement in statements
-        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "__all__"
-    )
-    exports = {name: getattr(module, name) for name in names if not name.startswith("_")}
-    return {name: member for name, member in exports.items() if _is_alias(member) or member.__name__ == name}
+    return {name: getattr(module, name) for name in module.__all__ if not name.startswith("_")}
 
 
 def _is_alias(member: Any) -> bool:
@@ -136,14 +123,10 @@ def _format_parameter(parameter: inspect.Parameter) -> str:
 def _format_methods(cls: type) -> str:
     """List the public methods and properties that a class itself defines, each with its summary."""
     lines = []
-    renamed = ((base, key) for base in cls.__mro__ for key in RENAMED.get(base.__module__, {}) if "." in key)
-    old_names = {key.removeprefix(f"{base.__name__}.") for base, key in renamed}
     inherited = vars(cls.__base__) if cls is Comparison else {}
     for name, value in {**inherited, **vars(cls)}.items():
         method = value.__func__ if isinstance(value, classmethod | staticmethod) else value
         if name.startswith("_") or not isinstance(method, FunctionType | property | cached_property):
-            continue
-        if name in old_names:
             continue
         summary = (inspect.getdoc(method) or "").split("\n\n")[0].replace("\n", " ")
         if isinstance(method, FunctionType):

@@ -22,7 +22,6 @@ from fedsim import participation, strategies
 from fedsim.analysis.render.markdown import join_cells
 from fedsim.cli import COMMANDS
 from fedsim.cli.commands import LazyCommandGroup
-from fedsim.compat.name_clashes import SEPARABLE_OPTIONS
 from fedsim.core import personalization
 from fedsim.core.behaviors import CHANGES, RELEASES
 from fedsim.core.needs import NEEDS, collect_lacks, collect_needs
@@ -193,7 +192,7 @@ def build_pages() -> dict[str, str]:
         "reference/participation.md": "\n".join(
             [PARTICIPATION, *(_format_group(title, members) for title, members in environment.items())]
         ),
-        "compatibility.md": _insert_releases(_insert_later_options((FOLDER / "compatibility.md").read_text())),
+        "compatibility.md": _insert_releases((FOLDER / "compatibility.md").read_text()),
         "reference/metrics.md": METRICS_PAGE
         + "".join(_format_metric(metric) for name, metric in METRICS.items() if not LATER_DECILE.search(name)),
         "reference/command-line.md": _build_command_line_page(),
@@ -434,17 +433,6 @@ def _format_metric(metric: Metric) -> str:
         meaning += "; the suffixes `_p2` to `_p10` give the other deciles"
     cells = (f"`{metric.name}`", metric.display_name, metric.unit, metric.better or "", meaning, runs, ", ".join(marks))
     return f"| {' | '.join(cells)} |\n"
-
-
-def _insert_later_options(page: str) -> str:
-    """Replace the table of the options whose names a subclass may have taken first."""
-    classes: dict[tuple[str, ...], list[str]] = {}
-    for name, options in sorted(SEPARABLE_OPTIONS.items()):
-        # Users derive from `Table`, which inherits these options.
-        classes.setdefault(tuple(sorted(options)), []).append("Table" if name == "TableOptions" else name)
-    rows = ([", ".join(f"`{one}`" for one in cell) for cell in (names, options)] for options, names in classes.items())
-    table = join_cells(("Base class", "Options"), rows, numbers=())
-    return re.sub(r"\| Base class \| Options \|\n(\|.*\n)+", lambda _: f"{table}\n", page)
 
 
 def _insert_releases(page: str) -> str:

@@ -14,7 +14,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from fedsim.compat import install_aliases
 from fedsim.environment_variables import set_import_time_variables
 from fedsim.supported import unsupported_reason
 
@@ -86,7 +85,3 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return sorted(__all__)
-
-
-# Last, because it extends `__all__` and `__getattr__`.
-install_aliases()

@@ -112,7 +112,7 @@ class Kernel(Protocol):
     --------
     >>> from fedsim.clients.kernels.quadratic import QuadraticKernel
     >>> from fedsim.core import LocalTrainingConfig
-    >>> from fedsim.data import Quadratic
+    >>> from fedsim.data.quadratic import Quadratic
     >>> data = Quadratic(centers=((2.0,), (4.0,))).load(seed=0)
     >>> kernel: Kernel = QuadraticKernel(data, LocalTrainingConfig(local_steps=1, lr=0.5), seed=0)
     >>> kernel.train(np.zeros(1, np.float32), np.array([0, 1]), round=1).deltas.tolist()

@@ -29,8 +29,6 @@ class StrategyTraits(NamedTuple):
     """The requests whose coefficients are divided by a selector's probabilities."""
     preset_values: Mapping[str, object] = MappingProxyType({})
     find_problems_in: EnvironmentCheck | None = None
-    problems_in: EnvironmentCheck | None = None
-    """The name of `find_problems_in` in release 0.2."""
 
     beta: float | str | None = None
     cutoff: int | Absent | None = ABSENT

@@ -213,16 +213,6 @@ class Metric:
     model: EvaluatedModel | None = None
     over_rounds: Reduction = "final"
 
-    def __post_init__(self) -> None:
-        # In release 0.1, the positional arguments after `meaning` were `column`, `tagged` and `reproducible`.
-        fourth: object = self.better
-        fifth: object = self.when
-        if isinstance(fourth, bool):
-            tagged = fifth if isinstance(fifth, bool) else self.tagged
-            arguments = {"column": fourth, "tagged": tagged, "reproducible": self.column and self.reproducible}
-            for name, value in {**arguments, "better": None, "when": ()}.items():
-                object.__setattr__(self, name, value)
-
     @property
     def display_name(self) -> str:
         """The metric's name as shown in the terminal, reports, the dashboard and figures."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import inspect
 from dataclasses import is_dataclass
 
-from fedsim.compat.descriptors import HiddenHelper
-from fedsim.compat.signatures import find_own_callers
 from fedsim.core.client_hooks import HOOK_METHODS, STEP_METHODS, ClientHooks
 from fedsim.core.contracts import Correction, Rule
 from fedsim.plugins.extension_point import (
@@ -16,6 +14,7 @@ from fedsim.plugins.extension_point import (
     check_plugin_subclass,
 )
 from fedsim.plugins.reference import PluginRef
+from fedsim.plugins.unused_methods import explain_unfit_hook
 
 WRAPPED_METHODS = (
     *(name for name in HOOK_METHODS if name not in STEP_METHODS),
@@ -50,19 +49,8 @@ def check_hook_class(extension_point: ExtensionPoint, plugin_ref: PluginRef, cls
     if isinstance(names, str) and len(names) > 1:
         text = f"sets stored_vectors to a string; write the tuple ({cls.stored_vectors!r},)"
         raise build_invalid_plugin_error(extension_point, plugin_ref, text)
-    for name in (*WRAPPED_METHODS, *STEP_METHODS):
-        method = inspect.getattr_static(cls, name)
-        default = getattr(ClientHooks, name)
-        # A plain hook has had these methods from the start, so it cannot have older helpers of their names.
-        if isinstance(method, HiddenHelper) and not issubclass(cls, Rule | Correction):
-            method = None if find_own_callers(cls, name) else method.helper
-        if method is not default and inspect.isfunction(method):
-            arguments = list(inspect.signature(default).parameters)
-            try:
-                inspect.signature(method).bind(*arguments)
-            except TypeError:
-                text = f"defines {name}{inspect.signature(method)}, but fedsim calls it with ({', '.join(arguments)})"
-                raise build_invalid_plugin_error(extension_point, plugin_ref, text) from None
+    if text := explain_unfit_hook(cls):
+        raise build_invalid_plugin_error(extension_point, plugin_ref, text)
 
 
 EXTENSION_POINT = ExtensionPoint(

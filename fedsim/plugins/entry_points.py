@@ -18,13 +18,14 @@ def find_entry_points(group: str) -> dict[str, metadata.EntryPoint]:
     for folder in sys.path:
         with suppress(OSError):
             folders.append((os.path.abspath(folder), os.stat(folder or ".").st_mtime_ns))
-    return {
-        point.name: point for point in sorted(_read_entry_points(group, tuple(folders)), key=lambda point: point.name)
-    }
+    points = [point for point in _read_entry_points(tuple(folders)) if point.group == group]
+    return {point.name: point for point in sorted(points, key=lambda point: point.name)}
 
 
-@lru_cache(maxsize=64)
-def _read_entry_points(group: str, folders: tuple[tuple[str, int], ...]) -> metadata.EntryPoints:
-    """Read the Python entry points that installed packages register in `group`. The result is cached."""
+@lru_cache(maxsize=8)
+def _read_entry_points(folders: tuple[tuple[str, int], ...]) -> list[metadata.EntryPoint]:
+    """Read all of fedsim's groups at once, because each read opens every installed package."""
     # `folders` describes `sys.path`. It is only part of the cache key, so that a change there causes a new read.
-    return metadata.entry_points(group=group)
+    points = (point for package in metadata.distributions() for point in package.entry_points)
+    # The last of two equal names wins, and Python imports from the first folder.
+    return [point for point in points if point.group.startswith("fedsim.")][::-1]

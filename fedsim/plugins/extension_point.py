@@ -24,13 +24,10 @@ from operator import or_
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
-from fedsim.compat.descriptors import AttributeAlias, HiddenField, is_hidden_helper
-from fedsim.compat.name_clashes import explain_clashes, find_false_statement
 from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.input_files import InputPath, InputPathMarker, resolve_input_paths
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
 from fedsim.plugins.reference import (
@@ -38,7 +35,6 @@ from fedsim.plugins.reference import (
     PluginRef,
     PythonObjectInScenario,
     build_plugin_ref_from_object,
-    find_definition_file_and_line,
     is_plugin_reference,
     load_plugin_from_reference,
 )
@@ -165,8 +161,6 @@ class ExtensionPoint:
             if isinstance(name, PythonObjectInScenario)
             else load_plugin_from_reference(name, folder, self.group)
         )
-        # This comes first, because a clash may be why the class is rejected.
-        warn_about_clashes(plugin_ref.target)
         config_class = self.get_config_class(plugin_ref.with_option_keys(tuple(keys), folder))
         if isinstance(plugin_ref.target, type):
             warn_about_unused_methods(plugin_ref.target, config_class)
@@ -198,20 +192,6 @@ class ExtensionPoint:
 
 _config_classes: WeakValueDictionary[Any, type] = WeakValueDictionary()
 _inspected: WeakSet[type] = WeakSet()
-_reported_clashes: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
-
-
-def warn_about_clashes(component: object) -> None:
-    """Warn once about each member of a user's class or object that may not mean what its author thinks."""
-    cls = component if isinstance(component, type) else type(component)
-    target = component.plugin_ref.target if isinstance(component, PluginConfig) else None
-    written = target if isinstance(target, type) else cls
-    for text in explain_clashes(cls, getattr(component, "_stored_behaviors", None) or get_behaviors()):
-        reported = _reported_clashes.setdefault(written, set())
-        # The class that fedsim derives from a plugin has a capitalized name.
-        if text.lower() not in reported:
-            reported.add(text.lower())
-            log.warning("%s: warning: %s", find_definition_file_and_line(written) or written.__module__, text)
 
 
 def warn_about_unused_methods(cls: type, role: type) -> None:
@@ -263,8 +243,6 @@ def check_plugin_subclass(
     missing = sorted(getattr(cls, "__abstractmethods__", ()))
     if missing:
         raise build_invalid_plugin_error(extension_point, plugin_ref, f"lacks {' and '.join(missing)}; {needs}")
-    if reason := find_false_statement(cls):
-        raise build_invalid_plugin_error(extension_point, plugin_ref, reason)
     hints = _resolve_type_hints(cls)
     for option in fields(cls):
         for kind in _iterate_nested_types(hints.get(option.name)):
@@ -292,7 +270,6 @@ def build_plugin_config(
     methods: Mapping[str, Any] | None = None,
     wrapped_methods: Sequence[str] = (),
     replaceable_keys: Collection[str] = (),
-    later_members: Collection[str] = (),
 ) -> type:
     """Build the dataclass that holds a plugin's scenario section: a subclass of `base` with one field per option.
 
@@ -303,11 +280,10 @@ def build_plugin_config(
     methods : methods that override those of `base`.
     wrapped_methods : methods of `base` whose exceptions are reported with the user's file and line.
     replaceable_keys : fields of `base` that a plugin may redefine as its own options. Other name clashes are errors.
-    later_members : options with the name of a member that `base` gained later. fedsim goes on reading that member.
     """
     base_keys = {f.name for f in fields(base)} if is_dataclass(base) else set()
     options = [option for option in options if not (option.is_from_kwargs and option.name in base_keys)]
-    names = {option.name for option in options}.difference(later_members)
+    names = {option.name for option in options}
     if clashes := sorted(names & (base_keys - {*replaceable_keys} | {key})):
         raise build_invalid_plugin_error(
             extension_point,
@@ -341,12 +317,6 @@ def build_plugin_config(
     }
     namespace |= {name: wrap_user_method(getattr(base, name), str(plugin_ref.text)) for name in wrapped_methods}
     namespace |= methods or {}
-    namespace = {name: member for name, member in namespace.items() if not is_hidden_helper(base, name)}
-    # An option may take an old name, such as `tokens`. Defining the current name too keeps the two apart.
-    for old in names:
-        if _is_old_name(base, old):
-            current = inspect.getattr_static(base, old).name
-            namespace.setdefault(current, inspect.getattr_static(base, current))
     name = (plugin_ref.name or "Plugin").rpartition(".")[2].strip("<>")
     name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
     try:
@@ -356,11 +326,6 @@ def build_plugin_config(
         # From Python 3.12 on, `make_dataclass` names its caller's module, which would make the plugin look built in.
         cls.__module__ = base.__module__
         get_type_hints(cls, include_extras=True)
-        for old in names:
-            if _is_old_name(base, old):
-                setattr(cls, old, None)
-        for later in later_members:
-            type.__setattr__(cls, later, HiddenField(base, later, MISSING))
     except (TypeError, NameError, AttributeError, ValueError) as error:
         raise build_invalid_plugin_error(
             extension_point,
@@ -370,17 +335,8 @@ def build_plugin_config(
     return cls
 
 
-def _is_old_name(base: type, name: str) -> bool:
-    alias = inspect.getattr_static(base, name, None)
-    return isinstance(alias, AttributeAlias) and not isinstance(
-        inspect.getattr_static(base, alias.name, alias), AttributeAlias
-    )
-
-
 def _has_config_attribute(base: type, name: str) -> bool:
     """Return whether the name of a plugin's option clashes with an attribute that its config class inherits."""
-    if _is_old_name(base, name):
-        return False
     # A plugin's options become fields of a subclass of `base` and `PluginConfig`.
     return any(name in vars(cls) or name in inspect.get_annotations(cls) for cls in (*base.__mro__, PluginConfig))
 

@@ -7,13 +7,13 @@ from functools import wraps
 from inspect import get_annotations, getclosurevars, isfunction
 from typing import Any
 
-from fedsim.compat.signatures import accepts, find_own_callers, list_attribute_reads, list_users_members
 from fedsim.core import ClientHooks, Rule, ScenarioError
 from fedsim.core.client_hooks import HOOK_METHODS
 from fedsim.core.privacy_kinds import read_privacy_kinds
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import is_users
-from fedsim.plugins.unused_methods import can_have_hooks, list_hook_methods
+from fedsim.plugins.unused_methods import can_have_hooks, explain_unfit_hook, list_hook_methods
+from fedsim.plugins.users_members import list_users_members, mentions
 
 _DECLARATIONS = (*get_annotations(ClientHooks), "zeroes_nonfinite_updates", "feature_layer")
 
@@ -84,9 +84,7 @@ def list_created_hooks(component: Any) -> tuple[Any, ...]:
         return ()
     if not is_users(component):
         return tuple(create())
-    own = list_users_members(type(component)).get("create_client_hooks")
-    if isfunction(own) and not accepts(own, ()):
-        return ()
+    _check_signatures(component)
     where = f"{type(component).__name__}.create_client_hooks"
     with running_user_code(where):
         created = tuple(create())
@@ -96,10 +94,18 @@ def list_created_hooks(component: Any) -> tuple[Any, ...]:
     return created
 
 
+def _check_signatures(component: object) -> None:
+    if text := explain_unfit_hook(type(component)):
+        raise ScenarioError(f"the class {type(component).__name__} {text}")
+
+
 def _find_own_hook(component: object, hooks: Sequence[ClientHooks]) -> Iterator[ClientHooks]:
     if any(_are_of_one_class(component, hook) for hook in hooks):
         return
-    names = list_hook_methods(type(component)) if is_users(component) else frozenset()
+    names: frozenset[str] = frozenset()
+    if is_users(component):
+        _check_signatures(component)
+        names = list_hook_methods(type(component))
     reached = {name for name in names if any(_reaches(hook, component, name) for hook in hooks)}
     if isinstance(component, ClientHooks) and reached.isdisjoint(HOOK_METHODS):
         yield component
@@ -118,11 +124,9 @@ def _are_of_one_class(one: object, other: object) -> bool:
 
 def _reaches(hook: ClientHooks, component: object, name: str) -> bool:
     """Return whether a hook calls a method of the component, or has the same code under that name."""
-    cls = type(component)
     members = list_users_members(type(hook))
-    if "create_client_hooks" in find_own_callers(cls, name):
-        return True
-    if members.get(name) is list_users_members(cls)[name]:
+    own = list_users_members(type(component))
+    if members.get(name) is own[name] or mentions(own.get("create_client_hooks"), name):
         return True
     functions = [member for member in members.values() if isfunction(member)]
     held = [getattr(hook, key) for key in (*getattr(hook, "__dict__", ()), *getattr(hook, "__slots__", ()))]
@@ -130,5 +134,4 @@ def _reaches(hook: ClientHooks, component: object, name: str) -> bool:
         held += [*variables.nonlocals.values(), *variables.globals.values()]
     if not any(value is _get_users_class(component) or _are_of_one_class(component, value) for value in held):
         return False
-    reads = {read for function in functions for source, read in list_attribute_reads(function) if source}
-    return name in reads or any(name in function.__code__.co_consts for function in functions)
+    return any(mentions(function, name) for function in functions)

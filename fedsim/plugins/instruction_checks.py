@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, wraps
+from functools import wraps
 from typing import Any
 
 import numpy as np
@@ -15,8 +14,6 @@ from fedsim.core.client_hooks import SENT_MODELS, ClientInstructions, detach
 from fedsim.core.contracts import Cohort
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.reference import PluginRef
-
-log = logging.getLogger("fedsim")
 
 
 def add_instruction_checks(build: Callable[..., Any], plugin_ref: PluginRef) -> Callable[..., ClientInstructions]:
@@ -32,21 +29,13 @@ def add_instruction_checks(build: Callable[..., Any], plugin_ref: PluginRef) -> 
             raise PluginError(f"{where}: `models` must have one row for each of the {len(cohort)} `cohort.clients`")
         for name, rows in result.per_client.items():
             text = f"{where}: per_client[{name!r}] must have one row for each of `cohort.clients`"
-            if not rows.ndim or len(rows) < len(cohort):
+            if rows.shape[:1] != (len(cohort),):
                 raise PluginError(f"{text}, which are {len(cohort)}; got the shape {rows.shape}")
-            # Release 0.3 accepts further rows.
-            if len(rows) > len(cohort):
-                _warn_once(f"{text}, but has more; the clients get the first rows, whatever their IDs")
         if not result.shared:
             return result
         return replace(result, shared={name: _to_array(where, name, value) for name, value in result.shared.items()})
 
     return checked_build
-
-
-@cache
-def _warn_once(text: str) -> None:
-    log.warning("%s", text)
 
 
 def _to_array(where: str, name: str, value: Any) -> npt.NDArray[Any]:

@@ -17,12 +17,11 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.machinery import ModuleSpec
-from importlib.util import spec_from_loader
+from importlib.util import find_spec, spec_from_loader
 from threading import Lock
 from types import CodeType, ModuleType
 from typing import Any
 
-from fedsim.compat import find_module
 from fedsim.plugins import registrations
 from fedsim.plugins.import_scanning import find_imports
 from fedsim.plugins.randomness import rejecting_unseeded_generators
@@ -359,7 +358,7 @@ class ModuleFolder:
 def is_module_importable(top_name: str) -> bool:
     """Return whether Python's ordinary import can find a top-level module of this name."""
     try:
-        return find_module(top_name) is not None
+        return find_spec(top_name) is not None
     except (ImportError, ValueError):
         return False
 
@@ -369,7 +368,7 @@ def is_installed_module(top_name: str) -> bool:
     if top_name in sys.stdlib_module_names:
         return True
     try:
-        spec = find_module(top_name)
+        spec = find_spec(top_name)
     except (ImportError, ValueError):
         return False
     paths = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import inspect
 import sys
-import typing
 from functools import cached_property, partial
-from types import FunctionType, MethodType, UnionType
-from typing import Any, ClassVar, Final, Union, get_args, get_origin, get_type_hints
+from types import FunctionType, MethodType
+from typing import Any
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -72,22 +71,3 @@ def _evaluate(owner: Any) -> None:
     for field in vars(owner).get("__dataclass_fields__", {}).values():
         if "ForwardRef(" in repr(field.type):
             field.type = get_annotations(owner).get(field.name, field.type)
-
-
-def list_alternatives(annotation: Any, owner: type) -> list[Any]:
-    """Return the members of a union, however the class `owner` spells it. An unknown type counts as `Any`.
-
-    >>> list_alternatives("int | None", object), list_alternatives("Undefined", object)
-    ([<class 'int'>, <class 'NoneType'>], [typing.Any])
-    """
-    names = {**vars(typing), **getattr(sys.modules.get(owner.__module__), "__dict__", {})}
-    holder = type("Holder", (), {"__annotations__": {"value": annotation}})
-    try:
-        hint = get_type_hints(holder, names, dict(vars(owner)))["value"]
-    except (NameError, AttributeError, TypeError, SyntaxError):
-        return [Any]
-    if type(hint).__name__ == "TypeAliasType":
-        return list_alternatives(hint.__value__, owner)
-    if get_origin(hint) in (Union, UnionType, ClassVar, Final):
-        return [one for part in get_args(hint) for one in list_alternatives(part, owner)]
-    return [hint]

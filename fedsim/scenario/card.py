@@ -75,10 +75,6 @@ class PublishedResult:
     """Whether any lower mean meets the value too."""
 
 
-CardTuning = Tuning
-"""The name of release 0.5."""
-
-
 @dataclass(frozen=True, kw_only=True)
 class ExpectedRunningTime:
     """The expected running time of a reproduced experiment on two CPU cores."""

@@ -17,7 +17,7 @@ from operator import or_
 from pkgutil import resolve_name
 from textwrap import dedent
 from types import NoneType, UnionType
-from typing import Annotated, Any, TypeGuard, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
 from fedsim.core.config.catalog import LazyClasses
@@ -28,7 +28,6 @@ from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
 from fedsim.plugins.python_parser import PARSER_LOCK
-from fedsim.scenario.released_names import is_released_name
 
 
 @dataclass(frozen=True)
@@ -79,10 +78,9 @@ class ValuesAllowedForKey:
         if self.tag_key is None:
             return self.config_classes[""]
         tag = mapping.get(self.tag_key, self.default_tag)
-        if self.selects_built_in(tag):
-            return self.config_classes[tag]
-        if self.extension_point is None or not self.extension_point.is_plugin_name(tag):
-            return None
+        # An installed plugin wins over a built-in, but only where the section names it.
+        if self.extension_point is None or not self.extension_point.is_plugin_name(mapping.get(self.tag_key)):
+            return self.config_classes.get(tag) if isinstance(tag, str) else None
         try:
             # Callers only look at the class's keys, so a dataset need not be read for its hash.
             return self.extension_point.resolve_config_class(
@@ -90,18 +88,6 @@ class ValuesAllowedForKey:
             )
         except InvalidPluginError:  # Validation reports this error.
             return None
-
-    def is_newer_built_in(self, name: Any) -> bool:
-        """Return whether a name is that of a built-in which release 0.3 did not have."""
-        if self.extension_point is None or not isinstance(name, str) or name not in (self.config_classes or {}):
-            return False
-        return not is_released_name(self.extension_point.group, name)
-
-    def selects_built_in(self, name: Any) -> TypeGuard[str]:
-        """Return whether a name selects a built-in. An installed plugin wins over a newer built-in."""
-        if not isinstance(name, str) or name not in (self.config_classes or {}):
-            return False
-        return not (self.is_newer_built_in(name) and self.is_plugin_name(name))
 
     def is_plugin_name(self, name: Any) -> bool:
         """Return whether this scenario key accepts plugins and `name` refers to one."""

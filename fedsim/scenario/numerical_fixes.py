@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable
 
 from fedsim.attacks.backdoor import Backdoor
-from fedsim.compat.name_clashes import has_misread_field
 from fedsim.core import PeerRule, ScenarioError
 from fedsim.core.behaviors import CHANGES, Behaviors
 from fedsim.core.client_hooks import STEP_METHODS, overrides
@@ -26,7 +25,7 @@ from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.privacy.pld import MAX_USES, MIN_DELTA, MIN_DELTA_PER_USE
 from fedsim.scenario.checks.features import has_dropouts, has_ready_pace, list_traces
-from fedsim.scenario.checks.idle_settings import find_zero_rate, walk_scenario
+from fedsim.scenario.checks.idle_settings import find_zero_rate
 from fedsim.scenario.checks.needs import walk_configs
 from fedsim.scenario.checks.strategy.privacy import was_epsilon_corrected
 from fedsim.scenario.client_hooks import list_all_hooks, list_client_hooks
@@ -201,10 +200,6 @@ def _flattened_weights_of_frozen_model(scenario: Scenario) -> bool:
     return any(path.is_file() and b"flatten_parameters" in path.read_bytes() for path in sources)
 
 
-def _misread_a_plugins_option(scenario: Scenario) -> bool:
-    return any(has_misread_field(type(config)) for _, config in walk_scenario(scenario))
-
-
 def _ignored_waiting(scenario: Scenario) -> bool:
     has_trace = bool(list_traces(scenario.effective_participation))
     return has_trace and scenario.effective_devices is not None and scenario.buffered_server is None
@@ -302,7 +297,6 @@ IS_AFFECTED: dict[str, Callable[[Scenario], bool]] = {
     "hides_held_out_clients": _counted_held_out_clients,
     "fine_tunes_at_base_rate": _fine_tuned_at_scheduled_rate,
     "scores_own_test_examples": _ignored_owners_of_test_examples,
-    "keeps_options_with_old_names": _misread_a_plugins_option,
     "normalizes_fednova_steps": _is_fednova_without_plain_sgd,
 }
 """For a behavior, whether a scenario had wrong results without it."""

@@ -3,27 +3,29 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Annotated, Any, Final, get_args
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 from pydantic_core import ErrorDetails
 
-from fedsim.compat.signatures import list_users_members
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import NamedSections
 from fedsim.data.partitions.indices import Indices, find_indices
+from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, is_yaml_serializable
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.plugins.typo_suggestions import find_closest_name
+from fedsim.plugins.users_members import list_users_members
 from fedsim.scenario.config_types import (
     ConfigKeySpec,
     ValuesAllowedForKey,
@@ -53,6 +55,8 @@ from fedsim.scenario.yaml_tree import (
     is_unparsable_yaml_value,
     yaml_node_to_python_value,
 )
+
+log = logging.getLogger("fedsim")
 
 INVALID: Final = object()
 """The marker that validation functions return for an invalid value."""
@@ -201,10 +205,8 @@ def validate_config(
     try:
         with _attribute_errors_to_plugin(cls):
             config = cls(**values)
-            # The method is optional. Plugins written for release 0.2 call it `problems`.
-            method = "find_problems" if hasattr(cls, "find_problems") else "problems"
-            has_check = getattr(cls, method, None) not in (None, Strategy.find_problems)
-            problems = list(getattr(config, method)()) if has_check else []
+            has_check = getattr(cls, "find_problems", None) not in (None, Strategy.find_problems)
+            problems = list(config.find_problems()) if has_check else []
             problems = [] if problems and is_loading_saved_scenario() else problems
     except (ScenarioError, PluginError, ValueError) as error:
         problems = [("", str(error))]
@@ -333,6 +335,13 @@ def describe_expected_value(annotation: Any) -> str:
     return f"give {join_with_or([*descriptions, *mapping_forms])}"
 
 
+@cache
+def _say_that_plugin_wins(group: str, name: str) -> None:
+    log.warning(
+        "%s: the installed plugin %s replaces the built-in of this name", name, find_entry_points(group)[name].value
+    )
+
+
 def _choose_config_class(
     node: MappingNode, allowed: ValuesAllowedForKey, path: KeyPath, key: SourceLocation, report: ValidationContext
 ) -> type | None:
@@ -350,7 +359,9 @@ def _choose_config_class(
     if is_unparsable_yaml_value(tag):
         return None
     given = tag.value if isinstance(tag, ScalarNode) else None
-    if allowed.extension_point is not None and not allowed.selects_built_in(given) and allowed.is_plugin_name(given):
+    if allowed.extension_point is not None and allowed.is_plugin_name(given):
+        if isinstance(given, str) and given in allowed.config_classes:
+            _say_that_plugin_wins(allowed.extension_point.group, given)
         keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.tag_key}
         return _resolve_plugin_config(
             given, allowed.extension_point, keys, tag.location, (*path, allowed.tag_key), report

@@ -74,12 +74,8 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
             f"{', '.join(get_args(OutputKind))}",
         )
 
-    # An option of this name is the user's own: release 0.4 did not know the attribute.
-    own_options = [option.name for option in options if option.name == "couples_examples"]
-    couples_examples = not own_options and getattr(plugin_ref.target, "couples_examples", False) is True
-
-    is_own_option = any(option.name == "takes_whole_output" for option in options)
-    takes_whole_output = not is_own_option and getattr(plugin_ref.target, "takes_whole_output", False) is True
+    couples_examples = getattr(plugin_ref.target, "couples_examples", False) is True
+    takes_whole_output = getattr(plugin_ref.target, "takes_whole_output", False) is True
     if takes_whole_output and couples_examples:
         why = "has both `takes_whole_output` and `couples_examples`, but only the test set's logits can be joined"
         raise build_invalid_plugin_error(extension_point, plugin_ref, f"{why}; write a training loop (client.work)")
@@ -141,12 +137,10 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         "_pytorch_loss": property(read_pytorch_loss),
         "model_output_kind": property(read_output_kind),
         "couples_examples": couples_examples,
-        "_takes_whole_output": takes_whole_output,
+        "takes_whole_output": takes_whole_output,
         "default_metric_names": property(lambda self: _DEFAULT_METRICS.get(self.model_output_kind, ())),
     }
-    return build_plugin_config(
-        extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods, later_members=own_options
-    )
+    return build_plugin_config(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
 
 class CustomLoss(TokenMaskingLoss):

@@ -17,7 +17,7 @@ _ATTRIBUTE = "_fedsim_whole_output"
 
 def takes_whole_output(loss: object) -> bool:
     """Return whether a loss needs the module's own output, which a kernel that replaces the module cannot give."""
-    return getattr(loss, "_takes_whole_output", False)
+    return getattr(loss, "takes_whole_output", False)
 
 
 def attach_whole_output(logits: Tensor, output: Any) -> Tensor:

@@ -16,7 +16,7 @@ from benchmarks.victims import until
 from fedsim.analysis.run_result import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.sweep import Sweep, SweepRun, sweep
 from fedsim.system.signals import Stopped, get_stop_signals

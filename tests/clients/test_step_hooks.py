@@ -16,7 +16,7 @@ from fedsim.clients.kernels.step_hooks.runner import LaneHooks
 from fedsim.clients.personal.trainer import create_trainer
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientHooks, LocalTrainingConfig
-from fedsim.data import Quadratic
+from fedsim.data.quadratic import Quadratic
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp

@@ -19,8 +19,8 @@ from PIL import Image
 import fedsim
 from fedsim.cli import main
 from fedsim.core import DiskError, NoCheckpointError, ScenarioError
-from fedsim.metrics.summary import read_summary
 from fedsim.run_folder.formats.rounds import read_rows
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.study.inspection.verify import verify
 from fedsim.system.remote_checkpoint_folder import (
     CHECK_ACCESS,

@@ -12,7 +12,7 @@ import fedsim
 from fedsim.backends.ray import cluster, private
 from fedsim.core import CapacityError
 from fedsim.engine.run.run import execute_run
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
 from tests.cluster.lab import wait_until
 from tests.faults.helpers import notices

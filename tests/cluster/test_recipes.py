@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import fedsim
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from tests.cluster.namespaces import BIN, Machine, network
 
 pytestmark = [

@@ -18,8 +18,8 @@ import pytest
 
 import fedsim
 from fedsim.core.errors import DiskError
-from fedsim.metrics.summary import read_summary
 from fedsim.run_folder.checksums import find_damaged_files
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import RayEngine
 from fedsim.study.execution.cluster import dispatch, pool
 from fedsim.study.inspection.verify import verify

@@ -1,19 +1,13 @@
 """Earlier releases recorded no owner. Their files are recognized by content, and a user's are not."""
 
-import re
-from pathlib import Path
-
 import pytest
 from matplotlib.figure import Figure
 
 from fedsim.analysis.render.html import page
 from fedsim.analysis.render.layout import save_figure
-from fedsim.compat.name_clashes import SEPARABLE_OPTIONS
 from fedsim.run_folder.user_files import find_user_files, was_begun_by_fedsim
 from fedsim.system.owned_files import write_outputs
-from tests.compat import surface
 from tests.compat.freeze import list_releases
-from tests.compat.test_surface import SNAPSHOTS
 
 
 @pytest.mark.parametrize("release", list_releases())
@@ -52,21 +46,3 @@ def test_a_users_own_plot_is_told_from_fedsims(is_users, unpack):
             path.write_bytes(save_figure(Figure((1, 1)), path.suffix[1:]))
     write_outputs(study, dict.fromkeys(names))
     assert [(study / name).exists() for name in names] == [is_users] * 4
-
-
-def test_the_manual_lists_every_later_option():
-    rows = re.findall(
-        r"^\| (`.*`) \| (`.*`) \|$", (Path(__file__).parents[2] / "docs/compatibility.md").read_text(), re.M
-    )
-    listed = {
-        name: options.replace("`", "").split(", ") for names, options in rows for name in re.findall(r"\w+", names)
-    }
-    listed["TableOptions"] = listed["Table"]
-    assert {name: listed.get(name) for name in SEPARABLE_OPTIONS} == {
-        name: sorted(options) for name, options in SEPARABLE_OPTIONS.items()
-    }
-    # An option that such a class gains later cannot be forgotten in both places.
-    for name, before in SNAPSHOTS["0.9"]["keys"].items():
-        config = surface.resolve(name)
-        if options := [option for base in config.__mro__ for option in listed.get(base.__name__, ())]:
-            assert [key.name for key in surface.keys_of(config) if key.name not in (*before, *options)] == [], name

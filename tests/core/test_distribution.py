@@ -52,8 +52,7 @@ def list_package_files() -> set[str]:
         listed = subprocess.run(["git", "ls-files"], cwd=ROOT / folder, capture_output=True, text=True, check=True)
         names = (name for name in listed.stdout.splitlines() if (ROOT / folder / name).is_file())
         paths |= {str(Path(*package.split("."), name)) for name in names}
-    # The modules in old_imports are installed at the top level.
-    return {path for path in paths if not path.startswith("fedsim/old_imports/") and not path.endswith(".md")}
+    return {path for path in paths if not path.endswith(".md")}
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.clients.kernels.native import build
 from fedsim.engine.run.run import execute_run
 from fedsim.environment_variables import SINGLE_THREAD_VARIABLES
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.system import process_resources, shared_files
 from tests.needs import NEEDS

@@ -1,6 +1,5 @@
 """Tables of events with many tiny users: their test sets against pandas, and their warnings."""
 
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +9,6 @@ import pytest
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import matches_stored_config
-from fedsim.data.table import Table
 from fedsim.run_folder.previous_run import describe_scenario_differences
 from fedsim.scenario import dump, find_warnings, scenario_hash, to_mapping
 from tests.sequences.helpers import build, scenario
@@ -202,15 +200,6 @@ def test_the_former_default_of_repeated_times_is_the_same_run(keys):
     assert scenario_hash(stored) == scenario_hash(new)
     assert matches_stored_config(new, to_mapping(stored))
     assert not list(describe_scenario_differences(to_mapping(stored), to_mapping(new)))
-
-
-def test_a_subclass_keeps_its_own_option_with_the_name_of_a_new_one():
-    @dataclass(frozen=True, kw_only=True)
-    class Own(Table):
-        test_after: int = 3
-
-    make_events()
-    assert len(Own(**PLAIN).load(0).test) == len(Table(**PLAIN).load(0).test)
 
 
 def test_a_file_that_is_data_and_trace_gets_a_warning():

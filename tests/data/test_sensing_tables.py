@@ -1,7 +1,6 @@
 """Tables with many label columns, unknown labels, and users who are dropped or held out."""
 
 import json
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +13,6 @@ from fedsim.core import ScenarioError
 from fedsim.core.behaviors import FORMATS
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.reading import table_parsing
-from fedsim.data.table import Table
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.participation.held_out_clients import draw_held_out_clients
@@ -115,16 +113,6 @@ def test_unusable_columns_are_refused(keys, key, users):
     with pytest.raises(ScenarioError) as caught:
         load(users, **keys)
     assert caught.value.problems[0].key.startswith(f"data.{key}")
-
-
-def test_a_subclass_keeps_its_own_options(users):
-    @dataclass(frozen=True, kw_only=True)
-    class Mine(Table):
-        exclude: int = 3
-        one_hot_label: str = "mine"
-
-    describe(users)
-    assert Mine(path="users", label=tuple(LABELS), time="timestamp").load(0).target_shape == (3,)
 
 
 @pytest.mark.parametrize("gaps", ["none", "one", "in every row"])

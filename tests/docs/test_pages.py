@@ -17,7 +17,6 @@ from markdown.extensions.toc import slugify
 import fedsim
 from fedsim import strategies
 from fedsim.cli import COMMANDS
-from fedsim.compat.tables import RENAMED
 from fedsim.metrics import measured, registry
 from fedsim.scenario import from_dict
 from fedsim.scenario.config_types import get_values_allowed_by_annotation
@@ -55,14 +54,6 @@ def test_a_published_result_without_its_summary_is_not_saved(tmp_path, monkeypat
     with pytest.raises(SystemExit, match="--record"):
         save([tmp_path])
     assert json.loads((tmp_path / "saved" / "guo2025-mnist.json").read_text()) == result
-
-
-def test_api_page_lists_no_old_names() -> None:
-    page = runpy.run_path(str(DOCS / "api.py"))["build_pages"]()["reference/python-api.md"]
-    listed = set(re.findall(r"^### `(?:[\w.]+\.)?(\w+)`", page, re.MULTILINE))
-    old_names = {name for module, names in RENAMED.items() if module.startswith("fedsim.core") for name in names}
-    assert {"run", "Rule", "Cohort", "Vector"} <= listed
-    assert not listed & {*old_names, "Combination"}
 
 
 def test_file_links_point_to_existing_files() -> None:

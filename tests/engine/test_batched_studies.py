@@ -16,7 +16,7 @@ import fedsim
 from fedsim.clients.kernels.lanes.batching import LazyLaneTrainingResults
 from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.comparison.compare import compare
 from fedsim.study.execution.lanes import RunBatchingPlan, compute_batch_compatibility_key, group_runs_for_batching

@@ -24,13 +24,13 @@ from fedsim.clients.batches import draw_batches
 from fedsim.core import ScenarioError, rng
 from fedsim.engine.experiment import build_experiment as experiment_of
 from fedsim.engine.run.run import resume
-from fedsim.metrics.summary import write_summary
 from fedsim.models import Model
 from fedsim.models.initialization import WeightsFile
 from fedsim.models.mlp import Mlp
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import build_model
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
+from fedsim.run_folder.formats.summary import write_summary
 from fedsim.study.inspection.verify import verify
 from tests.engine.matrix import full_except
 from tests.models.own import Layers, LowRank, Normalised

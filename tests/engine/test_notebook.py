@@ -10,9 +10,9 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.metrics.summary import read_summary
 from fedsim.plugins.errors import PluginError
 from fedsim.run_folder.formats.rounds import count_complete_rounds
+from fedsim.run_folder.formats.summary import read_summary
 
 TOY: dict[str, Any] = {
     "name": "toy <b>",

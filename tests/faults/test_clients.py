@@ -22,8 +22,8 @@ from fedsim.clients.training import Trainer
 from fedsim.core import ClientError, FedsimError, NonFiniteError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.run import Run
-from fedsim.metrics.summary import read_summary
 from fedsim.participation.faults import FAULTS
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.store.database import Store
 from tests.engine.matrix import full_except
 from tests.faults.helpers import build_scenario

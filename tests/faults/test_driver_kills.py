@@ -9,7 +9,7 @@ import pytest
 
 import fedsim
 from fedsim.engine.run.run import Run
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from tests.buffered.test_reproducibility import ASYNCHRONOUS, CASES, read_results
 from tests.faults.helpers import assert_as_undisturbed, build_scenario, undisturbed
 from tests.faults.victim import run_with_kills

@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.victims import CODES, Command, as_documented, environment, until
 from fedsim.engine.run.run import Run
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from tests.engine.matrix import full_except
 from tests.faults.helpers import (
     ENDLESS,

@@ -28,8 +28,8 @@ from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run import session
 from fedsim.engine.run.run import execute_run, open_new_run, resume
 from fedsim.engine.run.session import RunSession
-from fedsim.metrics.summary import read_summary
 from fedsim.run_folder import writer
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.execution import batched_runs
 from fedsim.study.execution.lanes import execute_runs_in_shared_batches

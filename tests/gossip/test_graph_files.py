@@ -228,3 +228,11 @@ def test_tracking_and_walks_reject_directed_edges(section, file):
         from_dict(change(scenario, {key: topology}))
     assert [problem.key for problem in error.value.problems] == [key]
     from_dict(change(scenario, {key: topology | {"directed": False}}))
+
+
+@pytest.mark.parametrize("ends", [("source", "target"), ("u", "v"), ("From", "To")])
+@pytest.mark.parametrize("options", [{}, {"sep": "\t"}, {"sep": ";", "quoting": 2}, {"index_label": "id"}], ids=str)
+def test_edges_may_have_the_index_of_pandas(ends, options, tmp_path, caplog):
+    nx.to_pandas_edgelist(nx.Graph([(2, 1), (1, 0)]), *ends).to_csv(tmp_path / "edges.csv", **options)
+    assert read_arcs(tmp_path / "edges.csv") == PATH
+    assert bool(caplog.messages) == ("index_label" in options)

@@ -11,7 +11,7 @@ import pytest
 
 from fedsim.core import DiskError
 from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
-from fedsim.metrics.summary import REQUIRED_KEYS, read_summary, write_summary
+from fedsim.run_folder.formats.summary import REQUIRED_KEYS, read_summary, write_summary
 from fedsim.system.process_resources import read_peak_memory
 
 SUMMARY = {

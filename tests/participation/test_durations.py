@@ -1,7 +1,6 @@
 """The durations and times of a log, in the forms in which programs write them."""
 
 import json
-from dataclasses import dataclass
 from datetime import datetime, time, timedelta
 from pathlib import Path
 
@@ -106,18 +105,6 @@ def test_the_key_needs_durations():
     Path("log.csv").write_text("device,start,end\n0,0,10\n")
     with pytest.raises(ScenarioError, match="duration_unit"):
         replay(duration_unit="min")
-
-
-@pytest.mark.parametrize("value", ["min", 3])
-def test_the_key_yields_to_the_option_of_a_subclass(value):
-    @dataclass(frozen=True, kw_only=True)
-    class Own(Trace):
-        duration_unit: str | int = value
-
-    write_log("duration", 7200)
-    own = Own(file="log.csv", round_s=HOUR)
-    assert own.duration_unit == value
-    assert measure_first_session(own.process(EnvironmentInfo(0, 3))) == 2 * HOUR
 
 
 def test_each_file_of_a_folder_has_its_own_unit():

@@ -15,7 +15,6 @@ from fedsim.participation.processes.trace import Trace
 from fedsim.participation.traces.nesting import compute_time_online
 from fedsim.scenario import from_dict, scenario_hash
 from tests.participation.test_log_runs import VANS
-from tests.plugins.test_name_clashes import derive
 
 DAY = 86_400
 TRACE = {"kind": "trace", "file": "log.csv", "round_s": 3600, "assign": "random"}
@@ -156,12 +155,6 @@ def test_data_without_labels_and_a_server_without_data_are_refused():
         build_experiment(from_dict(describe(data=data, model={"name": "point", "init": [0.0]})))
     with pytest.raises(ScenarioError, match=r"participation\.tie:"):
         from_dict(describe()).participation.process(EnvironmentInfo(0, 30))
-
-
-def test_a_subclass_keeps_its_own_option_of_that_name():
-    own = derive(Trace, {"tie": str}, tie="first")(file="log.csv", round_s=3600, assign="random")
-    devices = own.process(EnvironmentInfo(0, 30)).devices
-    assert np.array_equal(devices, assign(np.ones((30, 2))).devices)
 
 
 @pytest.mark.slow

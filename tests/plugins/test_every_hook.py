@@ -142,14 +142,10 @@ def test_each_hook_on_another_plugin_is_named(load, caplog, base, key):
 @pytest.mark.parametrize(
     ("base", "method", "key"),
     [
-        ("PersonalMethod", "adjust_loss(self, value)", PERSONAL),
-        ("PersonalMethod", "adjust_loss(self, value, factor)", PERSONAL),
         ("PersonalMethod", "adjust_los(self, step, loss)", PERSONAL),
         ("PersonalMethod", "build_instructions(self, state, cohort)", PERSONAL),
         ("FedAvg", "select_private(self, model)", STRATEGY),
         ("FedAvg", "declare_state(self, setup)", STRATEGY),
-        ("FedAvg", "create_client_hooks(self, count)", STRATEGY),
-        ("Idle", "adjust_gradient(self, last)", CORRECTION),
         ("Made", "ask(self, state, cohort)", LISTED),
     ],
 )
@@ -157,6 +153,29 @@ def test_each_hook_on_another_plugin_is_named(load, caplog, base, key):
 def test_a_method_that_does_not_run_is_named(load, tmp_path, caplog, base, method, key):
     fedsim.run(load(base, f"def {method}: raise AssertionError", key), out=tmp_path / "run")
     assert f"Mine.{method.partition('(')[0]};" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("base", "method", "key"),
+    [
+        ("PersonalMethod", "adjust_loss(self, value)", PERSONAL),
+        ("First", "check_setup(self)", SELECT),
+        ("FedAvg", "create_client_hooks(self, count)", STRATEGY),
+        ("Idle", "adjust_gradient(self, last)", CORRECTION),
+        ("Made", "adjust_gradient(self, last)", LISTED),
+        ("Gossip", "adjust_gradient(self, last)", STRATEGY),
+    ],
+)
+def test_a_hook_that_cannot_take_its_arguments_is_refused(load, base, method, key):
+    with pytest.raises(ScenarioError, match=rf"Mine defines {method.partition('(')[0]}"):
+        build_experiment(load(base, f"def {method}: raise AssertionError", key))
+
+
+@pytest.mark.parametrize(("base", "key"), [("PersonalMethod", PERSONAL), ("FedAvg", STRATEGY)])
+def test_a_method_is_a_hook_whatever_its_parameters_and_callers(load, tmp_path, capsys, base, key):
+    body = "def adjust_loss(self, a, b): return print('hook') or b\n    def other(self): self.adjust_loss(0, 0)"
+    fedsim.run(load(base, body, key), out=tmp_path / "run")
+    assert capsys.readouterr().out.split().count("hook") == 1
 
 
 def test_a_rule_without_other_hooks_checks_the_setup(load, tmp_path):
@@ -183,12 +202,6 @@ def test_held_out_clients_are_announced_to_a_custom_rule(load, tmp_path, caplog)
 def test_an_option_without_annotation_is_explained(load):
     with pytest.raises(ScenarioError, match=r"strategy\.beta.*beta: float"):
         load("FedAvg", "beta = 0.5", "strategy={name: @, beta: 0.9}")
-
-
-def test_an_option_may_have_an_old_name_of_fedsim(load):
-    body = "def __init__(self, tokens: int = 4): super().__init__(nn.Linear(4, tokens), nn.Linear(tokens, 3))"
-    experiment = build_experiment(load("nn.Sequential", body, "model={name: @, tokens: 7}"))
-    assert experiment.trainer.layout.shapes[0] == (7, 4)
 
 
 class Doubling:

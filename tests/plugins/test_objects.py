@@ -13,8 +13,8 @@ from torch import nn
 import fedsim
 from fedsim.api import read
 from fedsim.core import EnvironmentInfo, LinearSum, Rule, ScenarioError
-from fedsim.metrics.summary import read_summary
 from fedsim.plugins.errors import PluginError
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.study.execution.run_execution import PlannedRun, SequentialScenarioRunner, find_finished_run
 from fedsim.system.signals import get_stop_signals
 

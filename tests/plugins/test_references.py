@@ -17,9 +17,9 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.metrics.summary import read_summary
 from fedsim.plugins.entry_points import find_entry_points
 from fedsim.plugins.reference import load_plugin_from_reference
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
 from fedsim.study.inspection.verify import verify
 

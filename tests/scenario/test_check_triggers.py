@@ -22,7 +22,7 @@ def test_every_trigger_names_an_existing_attribute() -> None:
     triggers = {trigger for check in list_checks() for trigger in check.triggers}
     assert {trigger.section for trigger in triggers} <= set(get_config_keys(Scenario))
     unknown = {(t.section, t.key) for t in triggers if t.key and not has_attribute(t.section, t.key)}
-    assert unknown <= {("strategy", "problems_in")}  # Only plugins define this method.
+    assert unknown == set()
 
 
 RULE = """
@@ -33,7 +33,7 @@ from fedsim.strategies.fedavg import FedAvg
 class Limit:
     value: int = 1
 
-    def {prefix}problems(self):
+    def find_problems(self):
         if self.value < 0:
             yield "value", "is negative"
 
@@ -41,16 +41,15 @@ class Limit:
 class Limited(FedAvg):
     limit: Limit = Limit()
 
-    def {prefix}problems_in(self, world):
+    def find_problems_in(self, world):
         if self.limit.value > world.num_clients:
             yield "limit", "is too large"
 """
 
 
-@pytest.mark.parametrize("prefix", ["find_", ""], ids=["current names", "names of release 0.2"])
 @pytest.mark.parametrize(("value", "key"), [(-1, "strategy.limit.value"), (5, "strategy.limit")])
-def test_optional_plugin_checks_run_under_both_names(prefix: str, value: int, key: str, tmp_path: Path) -> None:
-    (tmp_path / "rule.py").write_text(RULE.format(prefix=prefix))
+def test_optional_plugin_checks_run(value: int, key: str, tmp_path: Path) -> None:
+    (tmp_path / "rule.py").write_text(RULE)
     settings = {"name": "x", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
     strategy = {"name": "./rule.py:Limited", "limit": {"value": value}}
     with pytest.raises(ScenarioError) as error:

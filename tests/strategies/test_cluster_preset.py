@@ -1,7 +1,5 @@
 """`clustered` with its authors' procedure, against their numbers and a plain loop."""
 
-from dataclasses import dataclass, replace
-
 import numpy as np
 import pytest
 from scipy.cluster.hierarchy import fclusterdata
@@ -9,7 +7,6 @@ from scipy.cluster.hierarchy import fclusterdata
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
-from fedsim.optimizers.schedules.linear import Linear
 from fedsim.run_folder.reader import read_folder
 from fedsim.scenario import from_dict, load
 from fedsim.strategies.clusters.clustered import Clustered
@@ -184,26 +181,3 @@ def test_an_explicit_default_overrides_the_preset_in_a_stored_scenario(tmp_path)
 def test_conflicts_are_rejected(more, key):
     with pytest.raises(ScenarioError, match=key):
         from_dict(POINTS | more)
-
-
-@dataclass(frozen=True)
-class Older(Clustered):
-    """A subclass from before the built-in options of these names."""
-
-    preset: str = "yeganeh2022"
-    cluster_start: str = "members"
-    clustering_epochs: int = 7
-    cluster_by: str = "state"
-    step_from: str = "run"
-    clients_per_cluster: int = 1
-
-
-def test_an_older_subclass_keeps_its_own_options(tmp_path):
-    options = {"after": 2, "clusters": 2, "step_schedule": Linear(rounds=6)}
-    older = Older("yeganeh2022", clustering_epochs=9, **options)
-    assert (older.preset, older.clustering_epochs, older.distance) == ("yeganeh2022", 9, None)
-    own, plain = (
-        fedsim.run(replace(from_dict(POINTS), strategy=rule), out=tmp_path / str(k))
-        for k, rule in enumerate((older, Clustered(**options)))
-    )
-    assert own.summary["params_sha256"] == plain.summary["params_sha256"]

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.run_folder.reader import read_folder
 from fedsim.scenario import from_dict
@@ -132,15 +131,3 @@ def test_a_server_app_follows_the_formula_across_a_restart_and_saves_only_recent
         assert sorted(file.stem for file in tmp_path.glob("checkpoints/update-*")) == kept
     expected = run_plain_loop(cohorts, np.ones(3), lambda x, i: x - CENTERS[i], np.zeros(3), lambda t: 0.25, max_age=2)
     assert model == pytest.approx(expected, abs=1e-6)
-
-
-def test_an_installed_plugin_keeps_the_name(tmp_path, monkeypatch):
-    info = tmp_path / "own_recent-1.0.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: own-recent\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text("[fedsim.strategies]\nfedstale_recent = own_recent:Mine\n")
-    (tmp_path / "own_recent.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg): ...\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    assert run_trajectory(EXAMPLE.replace(", max_age: 2", ""), 2, tmp_path) == [2, 3]
-    with pytest.raises(ScenarioError, match=r"strategy\.max_age.*installed plugin"):
-        run_trajectory(EXAMPLE, 2, tmp_path)

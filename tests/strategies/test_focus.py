@@ -211,16 +211,6 @@ def test_settings_that_change_the_steps_are_rejected(more, key):
         from_dict(NETWORK | more)
 
 
-def test_an_installed_plugin_keeps_the_name(tmp_path, monkeypatch):
-    info = tmp_path / "own_focus-1.0.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: own-focus\nVersion: 1.0\n")
-    (info / "entry_points.txt").write_text("[fedsim.strategies]\nfocus = own_focus:Mine\n")
-    (tmp_path / "own_focus.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Mine(FedAvg): ...\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    assert run_trajectory(EXAMPLE, 1, tmp_path) == pytest.approx([(4 * 0.95**3 + 2 + 2 * 0.85**3) / 2])
-
-
 @dataclass(frozen=True, kw_only=True)
 class Reporting(Rule):
     """FOCUS as a plugin that reports its last gradient, and replaces its update."""

@@ -64,12 +64,12 @@ def test_every_estimating_rule_takes_the_cutoff(rule):
     assert estimate_after_absence(from_dict(LATE | {"strategy": rule | ESTIMATED | {"cutoff": 4}}).strategy) == [1, 4]
 
 
-def test_the_cutoff_of_an_older_program_keeps_its_meaning():
+def test_the_cutoff_follows_a_subclass_but_not_a_change_of_strategy():
     @dataclass(frozen=True, kw_only=True)
     class Clipped(FedStale):
-        cutoff: float = 4.0
+        cutoff: int = 4
 
-    assert estimate_after_absence(Clipped(**ESTIMATED)) == [1, 12]
+    assert estimate_after_absence(Clipped(**ESTIMATED)) == [1, 4]
     switched = from_dict(LATE | {"strategy": {"name": "fedau", "cutoff": 4}}, ["strategy.name=fedavg"])
     assert switched.strategy.cutoff is None
 

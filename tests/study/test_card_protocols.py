@@ -1,6 +1,6 @@
 """The code beside the cards does what their authors' code does."""
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +12,6 @@ import fedsim
 from fedsim.analysis.cards.records import read_records
 from fedsim.cards import caffe, networks, shakespeare
 from fedsim.core import ScenarioError
-from fedsim.data.fetched.shakespeare import Shakespeare
 from fedsim.data.reading.shakespeare_roles import split_complete_works
 from fedsim.data.reading.token_windows import LEAF_ALPHABET
 from fedsim.scenario import from_dict
@@ -92,14 +91,6 @@ def test_missing_or_other_text_is_rejected(text, name, path):
     Path("works.txt").write_text("ACT I.\n\nANN.\nWho is there?\n")
     with pytest.raises(ScenarioError, match=r"data\.path"):
         load_paper_reproduction_card(name, [f"data.path={path}"]).data.load(1)
-
-
-def test_a_subclass_of_shakespeare_keeps_its_own_path(text):
-    @dataclass(frozen=True, kw_only=True)
-    class Mine(Shakespeare):
-        path: str = "notes"
-
-    assert [key for key, _ in Mine().find_problems_in(".")] == ["dataset"]
 
 
 @pytest.mark.slow

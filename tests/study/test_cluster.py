@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.metrics.summary import read_summary
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from fedsim.study.execution.cluster import dispatch, pool

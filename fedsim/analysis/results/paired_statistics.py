@@ -207,7 +207,7 @@ def compute_extra_rounds_to_target(
 ) -> PairedDifference:
     """Return how many more rounds `runs` need than `times` the baseline's, paired by seed, or NaN if a run missed.
 
-    >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
+    >>> late, soon = RoundsToTarget(20, evaluation_interval=10), RoundsToTarget(10, evaluation_interval=10)
     >>> apart = compute_extra_rounds_to_target([late, late], [soon, soon])
     >>> apart.mean, apart.low, apart.high
     (10.0, 1.0, 19.0)

@@ -14,7 +14,7 @@ from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.output_checks import find_output_warnings, find_stored_output_warnings
 from fedsim.engine.experiment.sequence_warnings import find_sequence_warnings
 from fedsim.engine.experiment.unused_parameters import find_unused_parameter_warnings
-from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_clashes, warn_about_unused_methods
+from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_unused_methods
 from fedsim.plugins.hook_collection import BorrowedHooks
 from fedsim.scenario.checks.idle_settings import find_empty_shares, walk_scenario
 from fedsim.scenario.client_hooks import list_all_hooks
@@ -27,12 +27,9 @@ def log_warnings(experiment: Experiment) -> None:
     """Log what `find_warnings` cannot know from the scenario alone."""
     rule = experiment.own_rule or experiment.scenario.strategy.rule
     server_side = () if rule is None else (rule, rule.get_correction())
-    for component in filter(is_users, (*server_side, *(config for _, config in walk_scenario(experiment.scenario)))):
-        warn_about_clashes(component)
     for hook in list_all_hooks(experiment.scenario, experiment.own_rule):
         created = hook.owner if isinstance(hook, BorrowedHooks) else hook
         if is_users(created) and not isinstance(created, PluginConfig):
-            warn_about_clashes(created)
             cls = type(created)
             has_own_role = any(isinstance(part, cls) for part in (*server_side, experiment.scenario.personal))
             warn_about_unused_methods(cls, cls if has_own_role else ClientHooks)

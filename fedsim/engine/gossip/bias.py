@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.compat.signatures import list_users_members
 from fedsim.core.contracts import Vector
 from fedsim.engine.gossip.loop import GossipLoop
 from fedsim.engine.round.feature import GossipRecord, RoundFeature, RunState
@@ -15,6 +14,7 @@ from fedsim.graphs.graph import has_one_way_edge
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.summary_types import Summary
 from fedsim.plugins.extension_point import is_users
+from fedsim.plugins.users_members import list_users_members
 from fedsim.strategies.peers.shares import compute_shares, explain_missing_shares, follow_work
 
 MAX_DIRECTED_BIAS = 0.05

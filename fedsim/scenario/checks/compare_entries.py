@@ -4,14 +4,13 @@ An entry with a scenario key next to its name is a variant; any other entry is a
 a strategy and has no `strategy:` key uses that strategy, with the options given in the entry: `{name: fedstale, beta:
 0.3, client: {lr: 0.01}}`. A key that is both an option and a scenario key counts as an option.
 
-A strategy that is newer than release 0.3 needs one of its options for that, or `strategy:`. Otherwise its name is only
-a label, as it was in that release.
+The name of a personalization method or a ready-made entry works alike, unless the entry has `strategy` or `personal`.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
@@ -54,6 +53,7 @@ FIXED_IN_VARIANTS = {
 }
 STRATEGY_KEYS = frozenset({"strategy", "strategy.name"})
 """The keys that select a variant's strategy explicitly, regardless of the variant's name."""
+METHOD_KEYS = ("personal.", "client.hooks.", "client.objective.", "client.sam_rho.", "client.work.", "client.app.")
 MAX_NAME_LENGTH = 200
 
 
@@ -112,13 +112,15 @@ def expand_compare_entries(
             labels[position] = str(text).strip()
             node = items[position] = remove_scenario_sections(node, "label")
         name = yaml_node_to_python_value(node).get("name")
-        if options is None and len(node.entries) == 1 and isinstance(name, str) and name in READY_MADE:
-            items[position] = _to_node(
-                {"name": name, **READY_MADE[name](yaml_node_to_python_value(tree))}, node.location
-            )
-            labels.setdefault(position, name.capitalize())
-        elif options is None and isinstance(name, str) and name in personal:
-            items[position] = _expand_personal_entry(node, name, get_config_keys(personal[name]), tree)
+        if options is not None or not isinstance(name, str):
+            continue
+        scenario = yaml_node_to_python_value(tree)
+        if name in READY_MADE and _has_only_changes(node, {}, sections):
+            items[position] = _expand_entry(node, name, READY_MADE[name](scenario))
+            if len(node.entries) == 1:
+                labels.setdefault(position, name.capitalize())
+        elif name in personal and _has_only_changes(node, own := get_config_keys(personal[name]), sections):
+            items[position] = _expand_entry(node, name, personalize(scenario), own)
     entry = MappingEntry(listed.key_location, ListNode(tuple(items), listed.node.location))
     return MappingNode({**tree.entries, "compare": entry}, tree.location), labels
 
@@ -136,18 +138,27 @@ def _reject_command_line_spelling(node: Node, position: int, report: ValidationC
     return True
 
 
-def _expand_personal_entry(
-    node: MappingNode, method: str, options: Mapping[str, ConfigKeySpec], tree: MappingNode
+def _has_only_changes(node: MappingNode, options: Container[str], sections: Container[str]) -> bool:
+    """Return whether an entry has only its method's options, and scenario keys that select no other method."""
+    selecting = {*STRATEGY_KEYS, "personal", "personal.method"}
+    keys = [key for key in node.entries if key != "name" and key not in options]
+    return all(_get_section_name(key) in sections and key not in selecting for key in keys)
+
+
+def _expand_entry(
+    node: MappingNode, name: str, overrides: Mapping[str, Any], personal_options: Container[str] | None = None
 ) -> MappingNode:
-    """Turn the name of a personalization method with its options into a variant. Leave any other entry as it is."""
+    """Turn the name of a ready-made entry or a personalization method into a variant with the entry's own keys."""
     given = {key: entry for key, entry in node.entries.items() if key != "name"}
-    if not given.keys() <= options.keys():
-        return node
-    name = _format_compare_entry_label(method, {key: entry.node for key, entry in given.items()})
-    variant = _to_node({"name": name, **personalize(yaml_node_to_python_value(tree))}, node.location)
+    label = _format_compare_entry_label(name, {key: entry.node for key, entry in given.items()})
+    variant = _to_node({"name": label, **overrides}, node.location)
     assert isinstance(variant, MappingNode)
-    section = MappingNode({"method": node.entries["name"], **given}, node.location)
-    return MappingNode({**variant.entries, "personal": MappingEntry(node.location, section)}, node.location)
+    entries = dict(variant.entries)
+    if personal_options is not None:
+        options = {key: given.pop(key) for key in [*given] if key in personal_options}
+        section = MappingNode({"method": node.entries["name"], **options}, node.location)
+        entries["personal"] = MappingEntry(node.location, section)
+    return MappingNode(entries | given, node.location)
 
 
 def _to_node(value: Any, location: SourceLocation) -> Node:
@@ -180,8 +191,7 @@ def extract_compare_variants(
     plain_strategies: dict[int, Node] = {}
     variants: list[UnvalidatedCompareEntry] = []
     for position, node in enumerate(listed.node.items):
-        is_label = _has_new_name_as_label(node, strategies, sections)
-        options = None if is_label else _find_strategy_options(node, strategies, report.folder)
+        options = _find_strategy_options(node, strategies, report.folder)
         if not isinstance(node, MappingNode) or not _is_compare_entry_with_overrides(
             node, options, strategies, sections
         ):
@@ -206,15 +216,6 @@ def extract_compare_variants(
             listed.key_location, ListNode(tuple(plain_strategies.values()), listed.node.location)
         )
     return MappingNode(entries, tree.location), tuple(variants), tuple(plain_strategies)
-
-
-def _has_new_name_as_label(node: Node, strategies: ValuesAllowedForKey, sections: Mapping[str, ConfigKeySpec]) -> bool:
-    if not isinstance(node, MappingNode):
-        return False
-    name = yaml_node_to_python_value(node).get("name")
-    keys = [key for key in node.entries if key != "name"]
-    has_only_scenario_keys = bool(keys) and all(_get_section_name(key) in sections for key in keys)
-    return has_only_scenario_keys and strategies.is_newer_built_in(name) and strategies.selects_built_in(name)
 
 
 def _find_strategy_options(
@@ -313,8 +314,10 @@ def _reject_misleading_strategy_name(
     variant: UnvalidatedCompareEntry, actual: str, strategies: ValuesAllowedForKey, report: ValidationContext
 ) -> None:
     """Report an error if a `compare:` entry is named like one strategy but would run another."""
-    released = [name for name in strategies.config_classes or {} if not strategies.is_newer_built_in(name)]
-    names = {name.replace("_", ""): name for name in released}
+    # Such an entry may build the method from its parts.
+    if any(f"{key}.".startswith(METHOD_KEYS) for key in variant.overridden_keys):
+        return
+    names = {name.replace("_", ""): name for name in strategies.config_classes or {}}
     close = get_close_matches(variant.name.lower().replace("-", "").replace("_", ""), names, n=1, cutoff=0.85)
     similar = names[close[0]] if close else actual
     if similar != actual:

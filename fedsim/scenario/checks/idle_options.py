@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from fedsim.compat.name_clashes import is_used_by_subclass
 from fedsim.compression.none import NoCompression
 from fedsim.core import Strategy
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.strategy_traits import read_traits
+from fedsim.plugins.users_members import is_used_by_own_methods
 from fedsim.scenario import Scenario
 from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
 from fedsim.strategies.fedstale_recent import FedStaleRecent
@@ -35,7 +35,7 @@ def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]
         rule = scenario.strategy.rule or scenario.strategy
         path = "strategy" if rule is scenario.strategy else "strategy.inner"
         for name, switches, reason in _list_idle_rule_options(rule):
-            if not any(is_used_by_subclass(type(rule), one) for one in (name, *switches)):
+            if not any(is_used_by_own_methods(type(rule), one) for one in (name, *switches)):
                 yield f"{path}.{name}", tuple(f"{path}.{switch}" for switch in switches), reason
     elif section == "uplink" and isinstance(scenario.uplink, NoCompression):
         yield "uplink.feedback", ("uplink.codec",), "the codec is none"

@@ -25,12 +25,11 @@ def check_strategy_probability_list_length(data: DataConfig, strategy: Strategy)
         )
 
 
-@register_check("strategy.find_problems_in", "strategy.problems_in", for_each_strategy=True)
+@register_check("strategy.find_problems_in", for_each_strategy=True)
 def check_strategy_fits_client_count(data: DataConfig, strategy: Strategy, folder: str) -> ProblemIterator:
     """Check a strategy's options against the number of clients, for example the size of a gossip graph."""
     if (world := predict_environment(data, folder, [strategy])) is not None:
-        traits = read_traits(strategy)
-        check = traits.find_problems_in or traits.problems_in
+        check = read_traits(strategy).find_problems_in
         yield from run_section_validation_method("strategy", strategy, world, check)
 
 

@@ -32,13 +32,11 @@ from fedsim.scenario.checks.no_participants import explain_why_no_client_update_
 from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
 from fedsim.scenario.checks.strategy.gossip import find_ineffective_gossip_options
 from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
-from fedsim.scenario.client_hooks import list_client_hooks
 from fedsim.scenario.data_use import reading_data_for
 from fedsim.scenario.lost_values import find_lost_values
 from fedsim.scenario.plugins import find_metric_clashes
-from fedsim.scenario.scenario import Scenario, Variant
+from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
-from fedsim.strategies import get_catalog
 from fedsim.strategies.peers import is_gossip
 
 FLOWER_ADAPTIVE_CLIPPING = (
@@ -214,9 +212,6 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
     variants = scenario.origin.variants if scenario.origin is not None else ()
     common = set(_find_idle_settings(scenario))
     for variant in variants:
-        if _is_misleading_label(variant, scenario):
-            text = f"is only a label here, so this entry runs {read_traits(variant.scenario.strategy).name}"
-            yield ("compare", str(variant.position), "name"), f"{text}; add `strategy: {variant.name}`, or rename it"
         own = set(_find_idle_settings(variant.scenario)) - common
         for path, text in _find_ineffective_options(variant.scenario):
             if ".".join(path) in variant.overridden_keys or (path, text) in own:
@@ -229,16 +224,6 @@ def _find_ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tupl
         for path, text in _find_idle_settings(replace(scenario, strategy=rule)):
             if (path, text) not in common:
                 yield ("compare", str(index), *(path[1:] if path[0] == "strategy" else path)), text
-
-
-def _is_misleading_label(variant: Variant, scenario: Scenario) -> bool:
-    """Return whether a variant has the name of a strategy, but trains with the scenario's own method."""
-
-    def describe_method(of: Scenario) -> tuple[object, ...]:
-        return of.strategy, of.personal, of.client.work, of.client.app, list_client_hooks(of)
-
-    is_other_strategy = variant.name in get_catalog() and variant.name != read_traits(variant.scenario.strategy).name
-    return is_other_strategy and describe_method(variant.scenario) == describe_method(scenario)
 
 
 def _dataset_uses_character_tokens(data: DataConfig) -> bool:

@@ -33,7 +33,6 @@ from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.history import KeyPath
 from fedsim.scenario.loading import rebuild
 from fedsim.scenario.references import list_intact_references
-from fedsim.scenario.released_names import is_released_name
 from fedsim.scenario.yaml_tree import find_yaml_node_at_path, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
@@ -132,19 +131,10 @@ def format_strategies_as_override(strategies: StrategySpecs) -> str:
                 # The values are already YAML text.
                 inner = "".join(f", {json.dumps(key)}: {value}" for key, value in options.items())
                 quoted = json.dumps(name, ensure_ascii=False) if ":" in name else name
-                if _needs_explicit_strategy(name, options):
-                    quoted = json.dumps(":".join([name, *map("=".join, options.items())]), ensure_ascii=False)
-                    inner = f', "strategy": {{"name": {name}}}{inner}'
                 blocks.append(f'{{"name": {quoted}{inner}}}')
         else:
             blocks.append(json.dumps(convert_to_yaml_value(strategy, "compare"), ensure_ascii=False))
     return f"compare=[{', '.join(blocks)}]"
-
-
-def _needs_explicit_strategy(name: str, options: Mapping[str, str]) -> bool:
-    """Return whether `compare:` would take the name for a label; see `fedsim.scenario.released_names`."""
-    is_newer = name in get_catalog() and not is_released_name(EXTENSION_POINT.group, name)
-    return is_newer and bool(options) and all(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
 
 
 def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:

@@ -1,16 +1,13 @@
 """The local methods in scenarios: their names, their errors, and what they cost."""
 
-import sys
-
 import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.run.memory_capacity import estimate_client_state_size
-from fedsim.scenario import find_warnings, from_dict
+from fedsim.scenario import from_dict
 from fedsim.scenario.paper_names import find_method_parts, format_method_name
-from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
 from tests.combinations.cases import change
 from tests.strategies.local_methods.conftest import MODULE, TABLE
 
@@ -62,32 +59,6 @@ def test_every_method_has_its_name_under_compare():
     names = [format_method_name(find_method_parts(variant.scenario)) for variant in scenario.origin.variants]
     assert names == ["Per-FedAvg", "FedProto (over = stored)"]
     assert format_method_name(find_method_parts(from_dict(DIGITS | {"strategy": "moon"}))) == "MOON (μ = 1)"
-
-
-def test_a_new_name_with_only_scenario_keys_stays_a_label():
-    entries = [{"name": name, "client": {"lr": 0.2}} for name in ("moon", "FedSAM", "fedprox")]
-    entries.append({"name": "fedlc", "tau": 2, "client": {"lr": 0.2}})
-    scenario = from_dict(DIGITS | {"strategy": "mifa", "compare": entries})
-    assert [v.scenario.strategy.name for v in scenario.origin.variants] == ["mifa", "mifa", "fedprox", "fedlc"]
-    assert [warning.key for warning in find_warnings(scenario)] == ["compare.0.name"]
-    # On the command line it was an error, so it can mean the strategy.
-    (variant,) = load_scenario_with_strategies(DIGITS, "moon:client.lr=0.2", []).origin.variants
-    assert (variant.scenario.strategy.name, variant.scenario.client.lr) == ("moon", 0.2)
-
-
-def test_an_installed_plugin_wins_over_a_new_name_only(tmp_path, monkeypatch):
-    info = tmp_path / "older_methods-1.0.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text("Name: older_methods\nVersion: 1.0\n")
-    points = [f"{name} = older_methods:Own" for name in ("moon", "fedprox")]
-    (info / "entry_points.txt").write_text("\n".join(["[fedsim.strategies]", *points]))
-    source = "from fedsim.strategies.fedavg import FedAvg\nclass Own(FedAvg):\n    pass\n"
-    (tmp_path / "older_methods.py").write_text(source)
-    monkeypatch.syspath_prepend(tmp_path)
-    scenario = from_dict(DIGITS | {"compare": ["moon", "fedprox", {"name": "moon", "client": {"lr": 0.2}}]})
-    del sys.modules["older_methods"]
-    rules = [*scenario.compare, scenario.origin.variants[0].scenario.strategy]
-    assert [type(rule).__name__ for rule in rules] == ["Own", "FedProx", "Own"]
 
 
 @pytest.mark.slow

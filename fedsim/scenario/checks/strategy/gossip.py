@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedsim.compat.signatures import find_own_callers, get_function, list_users_members
 from fedsim.compression import Codec
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig, Strategy
+from fedsim.plugins.users_members import get_function, is_used_by_own_methods, list_users_members
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.peers import is_gossip
 
@@ -69,6 +69,5 @@ def find_ineffective_gossip_options(rule: Gossip) -> ProblemIterator:
     cls = type(rule)
     members = list_users_members(cls)
     for name, remedy in remedies.items():
-        member = members.get(name)
-        if get_function(getattr(member, "helper", member)) and not find_own_callers(cls, name):
+        if get_function(members.get(name)) and not is_used_by_own_methods(cls, name):
             yield ("strategy", "name"), f"no round calls {cls.__name__}.{name}; {remedy}"

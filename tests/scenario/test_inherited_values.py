@@ -1,64 +1,20 @@
-"""Files, overrides and plugins that were written for release 0.6."""
+"""Values that a scenario takes from its base file, from an earlier override or from a reference."""
 
 import json
-from dataclasses import dataclass
-from typing import Literal
 
-import networkx as nx
 import numpy as np
 import pytest
 
-import fedsim
-from fedsim.core.behaviors import FORMATS
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import find_warnings, from_dict, to_mapping
-from fedsim.strategies.gossip import Gossip, pulls_on_rejoin
-from tests.gossip.test_graph_files import PATH, read_arcs
 
 BASE = {
-    "name": "old",
+    "name": "inherited",
     "rounds": 2,
     "engine": {"kind": "serial"},
     "data": {"dataset": "synthetic", "clients": 4},
     "model": "linear",
     "client": {"local_steps": 1},
 }
-
-
-@pytest.mark.parametrize("ends", [("source", "target"), ("u", "v"), ("From", "To")])
-@pytest.mark.parametrize("options", [{}, {"sep": "\t"}, {"sep": ";", "quoting": 2}, {"index_label": "id"}], ids=str)
-def test_edges_may_have_the_index_of_pandas(ends, options, tmp_path, caplog):
-    nx.to_pandas_edgelist(nx.Graph([(2, 1), (1, 0)]), *ends).to_csv(tmp_path / "edges.csv", **options)
-    assert read_arcs(tmp_path / "edges.csv") == PATH
-    assert bool(caplog.messages) == ("index_label" in options)
-
-
-@dataclass(frozen=True, kw_only=True)
-class OwnRejoin(Gossip):
-    rejoin: str = "pull"
-
-
-@dataclass(frozen=True, kw_only=True)
-class OtherDefault(Gossip):
-    rejoin: Literal["keep", "pull"] = "pull"
-
-
-@pytest.mark.parametrize("release", ["0.6", "0.7", "0.8"])
-def test_a_stored_run_pulls_as_it_began(release):
-    with loading_saved_scenario(first_format=FORMATS[release]):
-        scenario = from_dict(BASE | {"strategy": f"{__name__}:OwnRejoin"})
-    assert pulls_on_rejoin(scenario.strategy) == (release == "0.7")
-
-
-def test_an_own_option_rejoin_turns_on_no_pulls(tmp_path):
-    def train(name, **options):
-        keys = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strategy": {"name": name, **options}}
-        return fedsim.run(BASE | keys, rounds=6, out=tmp_path / "run", overwrite=True).summary["params_sha256"]
-
-    own, default = f"{__name__}:OwnRejoin", f"{__name__}:OtherDefault"
-    assert train(own) == train("gossip") != train("gossip", rejoin="pull") == train(default)
-    assert from_dict(BASE | {"strategy": {"name": own, "tracking": True}}).strategy.tracking
-    assert from_dict(BASE | {"strategy": own, "uplink": "sign"}).uplink is not None
 
 
 @pytest.mark.parametrize(

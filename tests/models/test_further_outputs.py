@@ -1,4 +1,4 @@
-"""Programs of release 0.5 that ask the server's module for more than its logits."""
+"""Ask the server's module for more than its logits."""
 
 import numpy as np
 import pytest

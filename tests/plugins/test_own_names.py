@@ -1,0 +1,101 @@
+"""What a name means if both the user and fedsim have it."""
+
+import sys
+from dataclasses import field, make_dataclass
+
+import pytest
+
+import fedsim
+from fedsim.core import ScenarioError
+from fedsim.scenario import from_dict
+from fedsim.strategies.fedstale import FedStale
+from fedsim.strategies.gossip import Gossip
+from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
+
+BASE = {
+    "name": "names",
+    "rounds": 6,
+    "data": {"dataset": "synthetic", "clients": 4, "dimension": 4, "classes": 3, "examples": 8, "test_examples": 9},
+    "model": {"name": "mlp", "hidden": [4]},
+    "client": {"local_steps": 2, "batch_size": 4},
+    "participation": {"kind": "schedule", "cohorts": [[0, 1], [0, 1], [0, 1], [0, 1, 2], [0, 2, 3], [0, 1, 2, 3]]},
+    "engine": {"kind": "serial", "nodes": 1},
+}
+FASTER = {"client": {"lr": 0.2}}
+
+
+@pytest.mark.parametrize(
+    ("base", "option", "value", "others"),
+    [(FedStale, "cutoff", 1, {"probabilities": "estimated"}), (Gossip, "rejoin", "pull", {})],
+)
+def test_a_field_of_a_subclass_overrides_the_option(base, option, value, others, tmp_path, caplog):
+    def train(name, **options):
+        run = fedsim.run(BASE | {"strategy": {"name": name, **others, **options}}, out=tmp_path, overwrite=True)
+        return run.summary["params_sha256"]
+
+    fields = [(option, type(value), field(default=value))]
+    own = make_dataclass("Own", fields, bases=(base,), frozen=True, kw_only=True)
+    own.__module__ = __name__
+    overridden = train(own)
+    assert "Own" not in caplog.text
+    assert overridden == train(base.name, **{option: value}) != train(base.name)
+
+
+def test_an_installed_plugin_wins_over_a_built_in_and_one_line_says_so(tmp_path, monkeypatch, caplog):
+    info = tmp_path / "own_methods-1.0.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Name: own_methods\nVersion: 1.0\n")
+    (info / "entry_points.txt").write_text("[fedsim.strategies]\nmoon = own_methods:Own\nfedprox = own_methods:Own\n")
+    (tmp_path / "own_methods.py").write_text("from fedsim.strategies.fedavg import FedAvg\nclass Own(FedAvg): ...\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    scenario = from_dict(BASE | {"compare": ["moon", "fedprox", "mifa", {"name": "moon", **FASTER}]})
+    del sys.modules["own_methods"]
+    rules = [*scenario.compare, scenario.origin.variants[0].scenario.strategy]
+    assert [type(rule).__name__ == "Own" for rule in rules] == [True, True, False, True]
+    assert [line.partition(":")[0] for line in caplog.messages if "own_methods:Own" in line] == ["moon", "fedprox"]
+
+
+def test_an_option_of_a_loss_cannot_take_the_name_of_a_declaration():
+    def scaled(output, y, couples_examples: float = 1.0):
+        return couples_examples * output
+
+    with pytest.raises(ScenarioError, match="couples_examples"):
+        from_dict(BASE | {"task": {"loss": scaled}})
+
+
+def load_entry(entry, **keys):
+    (variant,) = from_dict(BASE | {"strategy": "mifa", "compare": [entry], **keys}).origin.variants
+    assert variant.scenario.client.lr == 0.2
+    return variant.scenario
+
+
+@pytest.mark.parametrize("name", ["fedprox", "fedstale_recent", "moon", "fedsam", "median"])
+def test_an_entry_that_names_a_strategy_runs_it(name):
+    assert load_entry({"name": name, **FASTER}).strategy.name == name
+    assert load_entry({"name": name, "strategy": "fedvarp", **FASTER}).strategy.name == "fedvarp"
+    listed = from_dict(BASE | {"compare": [{"name": name, **FASTER}]})
+    typed = load_scenario_with_strategies(BASE, f"{name}:client.lr=0.2", [])
+    assert [*get_compared_methods_by_label(listed)] == [*get_compared_methods_by_label(typed)]
+
+
+def test_an_entry_that_names_a_personal_method_or_a_baseline_runs_it():
+    ditto = load_entry({"name": "ditto", "proximal_mu": 0.3, **FASTER})
+    assert (ditto.personal.method, ditto.personal.proximal_mu, ditto.strategy.name) == ("ditto", 0.3, "fedavg")
+    assert load_entry({"name": "local", **FASTER}).personal.method == "local"
+    pooled = load_entry({"name": "centralized", **FASTER}, client={"local_steps": 2, "proximal_mu": 0.1})
+    assert (pooled.pooled, pooled.client.proximal_mu, pooled.client.local_steps) == (True, 0, 2)
+    assert load_entry({"name": "ditto", "personal": "fedper", **FASTER}).personal.method == "fedper"
+    assert load_entry({"name": "ditto", "strategy": "fedavg", **FASTER}).personal is None
+
+
+def test_a_label_may_resemble_a_method_only_if_the_entry_builds_one():
+    with pytest.raises(ScenarioError, match=r"compare\.0\.name"):
+        load_entry({"name": "FedSAM", **FASTER})
+    assert load_entry({"name": "FedSAM", "client": {"lr": 0.2, "sam_rho": 0.1}}).client.sam_rho == 0.1
+
+
+@pytest.mark.slow
+def test_each_row_of_a_comparison_has_the_score_of_its_own_method(tmp_path, quick_studies):
+    entries = [{"name": name, **FASTER} for name in ("fedavg", "fedstale_recent", "moon")]
+    comparison = fedsim.compare(BASE | {"compare": entries}, seeds=1, parallel=1, out=tmp_path)
+    assert comparison.table.test_loss.nunique() == 3
