@@ -74,14 +74,21 @@ def train_lattice(scenario: Scenario, rates: Sequence[tuple[float, float]]) -> A
     return train_trials(scenario, [(*pair, 0.0) for pair in rates])[0]
 
 
-@torch.inference_mode()
-@np.errstate(all="ignore")
 def train_trials(scenario: Scenario, points: Sequence[tuple[float, float, float]]) -> Any:
     """Train a trial at each client rate, server rate and server momentum.
 
     Return their accuracies and their losses. Each trial has a row of four: on the validation set before training, in
     the last round and averaged over the evaluations of the second half, and then on the test set.
     """
+    curves = train_curves(scenario, points)
+    late = curves[..., 1 + scenario.rounds // 2 // scenario.evaluate.every : -1]
+    return np.stack([curves[..., 0], late[..., -1], late.mean(axis=-1), curves[..., -1]], axis=-1)
+
+
+@torch.inference_mode()
+@np.errstate(all="ignore")
+def train_curves(scenario: Scenario, points: Sequence[tuple[float, float, float]]) -> Any:
+    """Train as `train_trials` does. A row has every evaluation on the validation set, and then the test score."""
     whole = scenario.load_data()
     data = replace_test_set_with_validation_set(whole, DEFAULT_VALIDATION, scenario.seed)
     experiment = build_experiment(scenario, data)
@@ -98,7 +105,7 @@ def train_trials(scenario: Scenario, points: Sequence[tuple[float, float, float]
     moments = optimizer and optimizer.init(len(model))
     # A client stores its update, or SCAFFOLD's control variate, or FedAWE's model.
     stored: dict[int, Tensor] = defaultdict(lambda: initial if name == "fedawe" else zero)
-    untrained, late = stack.score(model, data.test), []
+    curve = [stack.score(model, data.test)]
     for round in range(1, scenario.rounds + 1):
         cohort = Cohort(round, experiment.process.cohort(round))
         ids = cohort.clients
@@ -154,6 +161,6 @@ def train_trials(scenario: Scenario, points: Sequence[tuple[float, float, float]
                 model = model.addcmul(server_lr, direction, value=unit)
         if name == "fedawe":
             stored |= dict.fromkeys(ids.tolist(), model)
-        if round % scenario.evaluate.every == 0 and 2 * round > scenario.rounds:
-            late.append(stack.score(model, data.test))
-    return np.stack([untrained, late[-1], np.mean(late, axis=0), stack.score(model, whole.test)], axis=-1)
+        if round % scenario.evaluate.every == 0:
+            curve.append(stack.score(model, data.test))
+    return np.stack([*curve, stack.score(model, whole.test)], axis=-1)

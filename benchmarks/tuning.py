@@ -44,6 +44,7 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.features import list_features
 from fedsim.engine.round.pausable_training import drive_run_to_completion
 from fedsim.engine.run.open_backend import create_training_loop
+from fedsim.metrics.events import Evaluated
 from fedsim.scenario import Scenario, from_dict
 from fedsim.study.execution.run_execution import PlannedRun, compute_run_hash
 from fedsim.study.tuning.planning import DEFAULT_VALIDATION, TUNING_SEED_OFFSET, build_tuning_grid
@@ -95,7 +96,13 @@ Rates = tuple[float, float]
 
 
 def train(scenario: Scenario, data: ClientData) -> float:
-    """Return a run's final accuracy, or NaN if it diverges. Writing its files would take longer than training."""
+    """Return a run's final accuracy, or NaN if it diverges."""
+    return train_curve(scenario, data, "test_accuracy")[scenario.rounds]
+
+
+def train_curve(scenario: Scenario, data: ClientData, metric: str) -> dict[int, float]:
+    """Return a metric by round. If the run diverges, it ends in NaN. Writing files would take longer than training."""
+    events: list[Any] = []
     experiment = build_experiment(scenario, data)
     environment = experiment.create_participation_simulator()
     loop = create_training_loop(
@@ -105,7 +112,7 @@ def train(scenario: Scenario, data: ClientData) -> float:
         grid=SerialGrid(experiment.build_host_plan(), data, experiment.num_nodes),
         run_id="",
         schedule_hash=environment.compute_running_hash(0),
-        emit=lambda _: None,
+        emit=events.append,
         csv=MagicMock(),
         signals=get_stop_signals(),
         write_checkpoint=lambda: None,
@@ -116,9 +123,11 @@ def train(scenario: Scenario, data: ClientData) -> float:
     loop.restore(loop.create_initial_state())
     try:
         drive_run_to_completion(loop.train(scenario.rounds))
+        has_diverged = loop.status == "diverged"
     except NonFiniteError:
-        return nan
-    return nan if loop.status == "diverged" else float(loop.latest_results["final"]["test_accuracy"])
+        has_diverged = True
+    curve = {one.round: one.values[metric] for one in events if isinstance(one, Evaluated) and metric in one.values}
+    return curve | {scenario.rounds: nan} if has_diverged else curve
 
 
 class Runs:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
@@ -84,6 +84,9 @@ class UpdateTransform(ABC):
     >>> Sign().apply((), np.array([0.3, -2.0]), ServerStepInfo(1, np.zeros(2, np.float32)))
     ((), array([ 1., -1.]))
     """
+
+    is_adaptive: ClassVar[bool] = False
+    """Whether it divides out the size of the update, and with it the clients' rate. Tuning then varies the server's."""
 
     @abstractmethod
     def init(self, params: Parameters) -> Any:

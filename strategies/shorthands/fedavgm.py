@@ -6,8 +6,11 @@ arXiv 1909.06335. With x the global model and v the weighted mean of the partici
     m <- momentum m + v,   x <- x + server_lr m
 
 This is short for `{name: fedavg, server_optimizer: {kind: momentum}}`. Set the optimizer's options as in
-`{name: fedavgm, server_optimizer: {momentum: 0.5}}`. The server optimizer `momentum` describes the state and any
-departures from the paper. In an empty round, the model and the optimizer's state do not change.
+`{name: fedavgm, server_optimizer: {momentum: 0.5}}`. In an empty round, the model and the optimizer's state do not
+change.
+
+Departure from the paper: this is the heavy ball, while the paper's experiments use Nesterov's momentum. For that, write
+`{name: fedavgm, server_optimizer: {nesterov: true}}`.
 """
 
 from __future__ import annotations

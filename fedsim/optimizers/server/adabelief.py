@@ -13,7 +13,7 @@ are no departures from the paper.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
@@ -36,6 +36,8 @@ class AdaBelief(UpdateTransform):
     >>> transform.apply(transform.init(server.params), np.array([2.0]), server)[1].round(6).tolist()
     [0.828427]
     """
+
+    is_adaptive: ClassVar[bool] = True
 
     kind: Literal["adabelief"] = "adabelief"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9

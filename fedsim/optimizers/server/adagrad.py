@@ -13,7 +13,7 @@ Departure from the paper: u starts at `initial`, which is 0 by default, while th
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
@@ -30,6 +30,8 @@ class Adagrad(UpdateTransform):
     >>> update.tolist(), transform.apply(state, np.array([4.0]), server)[1].round(6).tolist()
     ([0.75], [0.666667])
     """
+
+    is_adaptive: ClassVar[bool] = True
 
     kind: Literal["adagrad"] = "adagrad"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.0

@@ -17,7 +17,7 @@ FedAdam}`.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
@@ -34,6 +34,8 @@ class Adam(UpdateTransform):
     >>> transform.apply(transform.init(server.params), np.array([3.0]), server)[1].tolist()
     [0.75]
     """
+
+    is_adaptive: ClassVar[bool] = True
 
     kind: Literal["adam"] = "adam"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
@@ -41,6 +41,8 @@ class Lamb(UpdateTransform):
     >>> transform.apply(transform.init(server.params), np.array([1.0, 0.0]), server)[1].tolist()
     [5.0, 0.0]
     """
+
+    is_adaptive: ClassVar[bool] = True
 
     kind: Literal["lamb"] = "lamb"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9

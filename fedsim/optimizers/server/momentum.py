@@ -1,28 +1,32 @@
-"""FedAvgM: heavy-ball momentum on the server.
+"""FedAvgM: heavy-ball or Nesterov momentum on the server.
 
 Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual classification", 2019,
 arXiv 1909.06335. With v the rule's update:
 
-    m <- momentum m + v,      T(v) = m
+    m <- momentum m + v,      T(v) = m,   or with `nesterov`   T(v) = v + momentum m
 
-The server keeps the momentum m as a model-sized float64 vector. A round without an update changes neither m nor the
-model.
+These are the steps of `torch.optim.SGD`. The server keeps m as a model-sized float64 vector. A round without an update
+changes neither m nor the model.
+
+Departure from the paper: the default is the heavy ball, while the paper's experiments use Nesterov's form, as their
+reproduction in Flower's baselines does. Set `nesterov: true` for that form.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Lt
 
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
 class Momentum(UpdateTransform):
-    """FedAvgM: apply heavy-ball momentum to the aggregated update (Hsu et al. 2019).
+    """FedAvgM: apply momentum to the aggregated update (Hsu et al. 2019).
 
     >>> transform, server = Momentum(momentum=0.5), ServerStepInfo(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([4.0]), server)
@@ -33,6 +37,8 @@ class Momentum(UpdateTransform):
     kind: Literal["momentum"] = "momentum"
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.9
     """The momentum coefficient."""
+    nesterov: bool = field(default=False, metadata=ADDED_LATER)
+    """Use Nesterov's momentum instead of the heavy ball."""
 
     def init(self, params: Parameters | int) -> Moments:
         """Return FedAvgM's initial state, a momentum buffer of zeros, given the parameter vector or its length."""
@@ -40,9 +46,6 @@ class Momentum(UpdateTransform):
         return Moments(np.zeros(size), np.zeros(0))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
-        """Take one step of server momentum (FedAvgM) on the aggregated client update.
-
-        The momentum buffer is decayed, and the update is added to it. The buffer is returned as the new update.
-        """
         first = self.momentum * state.first + update
-        return Moments(first, state.second), first
+        step = update + self.momentum * first if self.nesterov else first
+        return Moments(first, state.second), step

@@ -13,7 +13,7 @@ Departure from the paper: u starts at `initial`, which is 0 by default, while th
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
@@ -30,6 +30,8 @@ class Yogi(UpdateTransform):
     >>> update.tolist(), transform.apply(state, np.array([1.0]), server)[0].second.tolist()
     ([0.75], [8.0])
     """
+
+    is_adaptive: ClassVar[bool] = True
 
     kind: Literal["yogi"] = "yogi"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9
