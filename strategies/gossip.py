@@ -64,7 +64,6 @@ from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.graphs.graph import Graph, has_one_way_edge, mark_clients
 from fedsim.graphs.plugin import GossipTopology
 from fedsim.graphs.sampled import Sampled, TopologyAmongPresent
@@ -175,7 +174,7 @@ class GossipState:
     balance_intervals : the w_j of `balance: intervals`.
     """
 
-    pending: PendingMessages = field(metadata={SAVED_AS: "mail"})
+    pending: PendingMessages
     clocks: ClientTrainingSchedule
     ages: ModelAges | None = None
     sampled_among: Ids | None = None

@@ -27,7 +27,6 @@ from fedsim.clients.gossip.state import (
     GossipSettings,
     Inbox,
     load_inbox,
-    load_state_of_old_release,
     save_inbox,
 )
 from fedsim.clients.gossip.training import OwnModelTraining, Pulled, locate_pulls
@@ -346,10 +345,6 @@ class GossipNode(Node):
 
     def restore(self, folder: Path | None, round: int) -> None:
         self.inbox = {} if folder is None else load_inbox(folder, self.index)
-        old = None if folder is None else load_state_of_old_release(folder, self.index)
-        super().restore(folder if old is None else None, round)
-        if old is not None:
-            self.store.write_arrays(self.clients, old)
-            self.store.commit_or_roll_back(round)
-        elif folder is None:
+        super().restore(folder, round)
+        if folder is None:
             self._store_initial_models()

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from fedsim.clients.gossip.messages import ModelsSentToNeighbors
-from fedsim.clients.hooks.round_counts import COMPLETED_ROUNDS
 from fedsim.clients.store import StoredArray
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink_compression import UplinkSettings
@@ -103,42 +99,13 @@ def save_inbox(folder: Path, node: int, inbox: Inbox) -> None:
 
 
 def load_inbox(folder: Path, node: int) -> Inbox:
-    """Read a node's waiting models from a checkpoint folder of any release."""
-    for path in filter(Path.is_file, (folder / f"node-{node}.inbox.npz", folder / f"node-{node}.npz")):
-        with np.load(path, allow_pickle=False) as arrays:
-            if "waiting" in arrays:
-                parts = [arrays[f"waiting.{name}"][:, None] for name in ("model", "means", "variances")]
-                return {
-                    (sent, sender): ModelsSentToNeighbors(np.array([sender]), *(part[row] for part in parts))
-                    for row, (sent, sender, *_) in enumerate(arrays["waiting"].tolist())
-                }
-    return {}
-
-
-def load_state_of_old_release(folder: Path, node: int) -> dict[str, npt.NDArray[Any]] | None:
-    """Return the clients' arrays by their names in the store, if release 0.3 or older wrote this checkpoint."""
-    path = folder / f"node-{node}.npz"
+    """Read a node's waiting models from a checkpoint folder."""
+    path = folder / f"node-{node}.inbox.npz"
     if not path.is_file():
-        return None
-    names = {"models": MODEL, "variances": VARIANCES, "velocity": OPTIMIZER, "taken": COMPLETED_ROUNDS}
+        return {}
     with np.load(path, allow_pickle=False) as arrays:
-        return {name: arrays[saved] for saved, name in names.items() if saved in arrays}
-
-
-def compare_with_old_release(old: Path, new: Path, node: int) -> Iterator[str]:
-    """Yield the name of each part of a node's state that differs between a checkpoint of release 0.3 and a new one."""
-    clients = np.load(new / f"node-{node}.{MODEL}.ids.npy")
-    for name, rows in (load_state_of_old_release(old, node) or {}).items():
-        path = new / f"node-{node}.{name}.rows.npy"
-        if name == VARIANCES and not path.is_file():
-            continue
-        found = np.zeros_like(rows).reshape(len(rows), -1)
-        if path.is_file():
-            stored = np.load(path).view(np.float64 if name == VARIANCES else np.float32)
-            found[clients.searchsorted(np.load(new / f"node-{node}.{name}.ids.npy"))] = stored
-        if found.tobytes() != rows.tobytes():
-            yield name
-    waiting = load_inbox(new, node)
-    for key, message in load_inbox(old, node).items():
-        if key not in waiting or waiting[key].models.tobytes() != message.models.tobytes():
-            yield f"the model that client {key[1]} sent in round {key[0]}"
+        parts = [arrays[f"waiting.{name}"][:, None] for name in ("model", "means", "variances")]
+        return {
+            (sent, sender): ModelsSentToNeighbors(np.array([sender]), *(part[row] for part in parts))
+            for row, (sent, sender) in enumerate(arrays["waiting"].tolist())
+        }

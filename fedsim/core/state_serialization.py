@@ -20,11 +20,8 @@ from typing import IO, Any, Self, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.compat.tables import RENAMED
 from fedsim.core.contracts import ConstantDuringRun
 
-SAVED_AS = "saved_as"
-"""Field metadata for a renamed field: the old name, under which checkpoints store it."""
 T = TypeVar("T")
 Arrays = dict[str, npt.NDArray[Any]]
 OUTLINE = "#outline"
@@ -52,17 +49,12 @@ def _iterate_nested_values(value: Any) -> Iterator[tuple[str, Any]] | None:
     if isinstance(value, ConstantDuringRun):
         return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
-        return ((_get_checkpoint_field_name(f), getattr(value, f.name)) for f in fields(value))
+        return ((f.name, getattr(value, f.name)) for f in fields(value))
     if isinstance(value, Mapping):
         return ((str(key), value[key]) for key in sorted(value, key=str))
     if isinstance(value, tuple | list):
         return ((str(index), item) for index, item in enumerate(value))
     return None
-
-
-def _get_checkpoint_field_name(field: Field[Any]) -> str:
-    name: str = field.metadata.get(SAVED_AS, field.name)
-    return name
 
 
 def _join_dotted_name(prefix: str, name: str) -> str:
@@ -233,19 +225,11 @@ def _restore_state_value(
     if kind in ("none", "constant"):
         return None if kind == "none" else template
     if kind == "fields":
-        # Release 0.2 stored a module before the class name. It is ignored.
         template_or_class: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
-        if OUTLINE not in arrays:
-            # The template's outline also lists the counters that were added after release 0.1.
-            counters = {_get_checkpoint_field_name(f) for f in fields(template) if isinstance(f.default, int | float)}
-            added = {name for name in counters if _join_dotted_name(prefix, name) not in arrays}
-            parts = {name: part for name, part in parts.items() if name not in added}
         values = {
-            f.name: restore_child(
-                getattr(template, f.name, None), parts[_get_checkpoint_field_name(f)], _get_checkpoint_field_name(f)
-            )
+            f.name: restore_child(getattr(template, f.name, None), parts[f.name], f.name)
             for f in fields(template_or_class)
-            if _get_checkpoint_field_name(f) in parts or not _has_field_default(f)
+            if f.name in parts or not _has_field_default(f)
         }
         return replace(template, **values) if template is template_or_class else template_or_class(**values)
     if kind == "mapping":
@@ -277,8 +261,8 @@ def _find_checkpoint_dataclass(preferred: tuple[str, ...], name: str, stored: fr
     def has_stored_fields(candidate: Any) -> bool:
         if not (isinstance(candidate, type) and is_dataclass(candidate)):
             return False
-        required = {_get_checkpoint_field_name(f) for f in fields(candidate) if not _has_field_default(f)}
-        return required <= stored <= {_get_checkpoint_field_name(f) for f in fields(candidate)}
+        required = {f.name for f in fields(candidate) if not _has_field_default(f)}
+        return required <= stored <= {f.name for f in fields(candidate)}
 
     loaded = [*sys.modules][::-1]  # Newest first, since an edited plugin is loaded again under another name.
     fedsim_modules = [module for module in loaded if module.startswith("fedsim.")]
@@ -286,8 +270,8 @@ def _find_checkpoint_dataclass(preferred: tuple[str, ...], name: str, stored: fr
         module: getattr(sys.modules.get(module), "__dict__", {}) for module in (*preferred, *fedsim_modules, *loaded)
     }
     first, *nested = name.split(".")
-    for module, namespace in namespaces.items():
-        outermost = namespace.get(RENAMED.get(module, {}).get(first, first))
+    for namespace in namespaces.values():
+        outermost = namespace.get(first)
         candidate = reduce(lambda outer, part: getattr(outer, part, None), nested, outermost)
         if has_stored_fields(candidate):
             return candidate

@@ -106,7 +106,7 @@ def _check_same_run(folder: Path, scenario: Scenario) -> None:
     if read_run_id(folder) is None:
         raise ScenarioError(f"out: {folder} is not empty and holds no run; choose another folder")
     previous = read_previous_run(folder)
-    if previous.began_in_old_format:
+    if previous.metadata.began_in_earlier_release:
         raise ScenarioError(f"out: an earlier release began the run in {folder}; continue it with `fedsim resume`")
     saved = replace(previous.scenario, rounds=max(scenario.rounds, previous.scenario.rounds))
     lines = list(

@@ -43,6 +43,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
 from fedsim.participation.simulator import pack_cohort_bits
 from fedsim.run_folder.metadata import METADATA_ERRORS
+from fedsim.run_folder.migrations.checkpoints import rename_fields
 from fedsim.run_folder.previous_run import describe_scenario_differences
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, find_parent_container, scenario_hash, to_mapping
@@ -198,7 +199,7 @@ class Deployment:
         if self.is_new:
             return initial
         with _reading(self._state_file):
-            arrays = _read_arrays(self._state_file)
+            arrays = rename_fields(_read_arrays(self._state_file))
             state = restore_state(initial, arrays, [plugin.module for plugin in find_plugins(self.scenario).values()])
             # Release 0.5 saved every model in float32, and kept nothing beside the vector.
             state = replace(state, params=state.params.astype(self._model.dtype, copy=False))

@@ -28,6 +28,7 @@ class Summary(TypedDict, total=False):
     personal_tensors: list[str]
     parent: Mapping[str, Any]
     warm_start: Mapping[str, str]
+    trained_by: list[dict[str, Any]]
 
     # How it ended
     status: str

@@ -1,4 +1,4 @@
-""".run.json: a run's id, scenario and inputs, and the run's behaviors."""
+""".run.json: a run's id, scenario and inputs."""
 
 from __future__ import annotations
 
@@ -25,9 +25,11 @@ from fedsim.core.run_files import (
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
+from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.run_folder.migrations.steps import DAMAGE, migrate_scenario, read_stored_run
 from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
+from fedsim.run_folder.trained_by import TrainedBy, continue_after
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
 from fedsim.scenario.passwords import (
     choose_first_passwords,
@@ -41,8 +43,6 @@ from fedsim.system.files import atomic_write
 
 log = logging.getLogger("fedsim")
 
-KERNEL_RULES = 2
-"""Marks a run that chooses its PyTorch kernel as release 0.4 does. Later changes follow from the folder's format."""
 METADATA_ERRORS = DAMAGE
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
@@ -66,7 +66,7 @@ def write_run_metadata(
     kernel: str | None = None,
     library: str | None = None,
     mkl: MklBranches | None = None,
-    first_format: int | None = None,
+    trained_by: Sequence[TrainedBy] = (),
 ) -> None:
     """Write a run's metadata file (.run.json), which `fedsim resume` reads.
 
@@ -78,10 +78,9 @@ def write_run_metadata(
     kernel : the name of the implementation of local training that the run uses on a CPU.
     library : the version of the native library, if that is the kernel.
     mkl : the run's branches of MKL.
-    first_format : the format of the earlier release whose rules a new run follows, if any.
+    trained_by : the releases that train the run. The default is this one.
     """
-    first_format = first_format or RUN_FORMAT.version
-    kernel_rules = KERNEL_RULES
+    first_format = RUN_FORMAT.version
     results_version = RESULTS_VERSION
     origin = scenario.origin
     source = None if origin is None else os.path.abspath(Path(origin.folder, Path(origin.file).name))
@@ -90,7 +89,6 @@ def write_run_metadata(
         began = RunMetadata.read(folder)
         is_new = False
         first_format = began.first_format
-        kernel_rules = began.kernel_rules
         results_version = began.results_version
         source = began.scenario_file
     settings = to_mapping(hide_new_passwords(scenario, folder))
@@ -98,6 +96,7 @@ def write_run_metadata(
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "results_version": results_version,
+        "trained_by": [asdict(part) for part in trained_by or continue_after((), 0)],
         "run": run,
         "began": output_paths.OriginalRunPaths.read(folder, home),
         "folder": os.path.abspath(home or folder),
@@ -106,7 +105,6 @@ def write_run_metadata(
         "scenario_hash": hash,
         "cpu_kernel": kernel,
         "native_library": library,
-        "kernel_rules": kernel_rules,
         METADATA_KEY: asdict(mkl or MklBranches()),
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
@@ -115,6 +113,13 @@ def write_run_metadata(
     # The driver of a study on a cluster keeps the passwords, and not the worker's machine.
     if home is None:
         keep_passwords(folder, scenario, is_new=is_new)
+
+
+def read_trained_by(folder: Path) -> tuple[TrainedBy, ...]:
+    """Return the releases that have trained the run in a folder, if it has one."""
+    with suppress(*METADATA_ERRORS):
+        return RunMetadata.read(folder).trained_by
+    return ()
 
 
 def hide_new_passwords(scenario: Scenario, folder: Path) -> Scenario:
@@ -162,7 +167,6 @@ class RunMetadata:
     folder : where the run folder was when the file was written, if that is known.
     frozen : the hash of the model's frozen weights. None if there are none, or if release 0.1 or 0.2 wrote the file.
     kernel : the implementation of local training that the run uses on a CPU. None if it was not recorded.
-    kernel_rules : the version of the rules for choosing kernels when the run began.
     library : the version of the native library, if the run trains with it.
     scenario_file : the file from which the run began, if it is known and `scenario` lacks a password.
     results_version : the `RESULTS_VERSION` of the release that began the run.
@@ -176,10 +180,10 @@ class RunMetadata:
     folder: str | None = None
     frozen: FrozenWeightsHash | None = None
     kernel: str | None = None
-    kernel_rules: int = KERNEL_RULES
     library: str | None = None
     scenario_file: str | None = None
     results_version: int = RESULTS_VERSION
+    trained_by: tuple[TrainedBy, ...] = ()
 
     @classmethod
     def read(cls, folder: Path) -> RunMetadata:
@@ -208,10 +212,10 @@ class RunMetadata:
             None if run_folder is None else str(run_folder),
             None if frozen is None else FrozenWeightsHash(str(frozen["sha256"]), str(frozen["built_with"])),
             metadata.get("cpu_kernel"),
-            int(metadata.get("kernel_rules", 1)),
             metadata.get("native_library"),
             metadata.get("scenario_file"),
             int(metadata["results_version"]),
+            tuple(TrainedBy(str(part["release"]), int(part["first_round"])) for part in metadata["trained_by"]),
         )
 
     @cached_property
@@ -225,7 +229,16 @@ class RunMetadata:
     @property
     def began_in_earlier_release(self) -> bool:
         """Whether an earlier release began the run, or the run from which it branched."""
-        return self.first_format < RUN_FORMAT.version
+        return self.first_format < RUN_FORMAT.version or self.trained_by[0].release != THIS_RELEASE
+
+    def list_other_releases(self, after: int, last: int) -> list[str]:
+        """Return the other releases that trained some of the rounds `after` + 1 to `last`."""
+        ends = [*(part.first_round - 1 for part in self.trained_by[1:]), last]
+        return [
+            part.release
+            for part, end in zip(self.trained_by, ends, strict=True)
+            if part.release != THIS_RELEASE and part.first_round <= last and end > after
+        ]
 
     def find_passwords(self, folder: Path) -> None:
         """Let this process know the run's passwords: those that were kept for it, and those of its scenario file."""
@@ -250,12 +263,6 @@ class RunMetadata:
     def behaviors(self) -> Behaviors:
         """The behaviors of the release that began the run."""
         return Behaviors.of_format(self.first_format)
-
-    def describe_bug_fixes_since_run(self, scenario: Scenario) -> list[str]:
-        """Describe each numerical bug fix that was released after this run began and that affects its results."""
-        from fedsim.scenario.numerical_fixes import describe_numerical_fixes
-
-        return describe_numerical_fixes(scenario, self.first_format)
 
     def apply_old_fedsim_version_defaults(self, scenario: Scenario) -> Scenario:
         """Return the scenario with the default values of the fedsim release that started this run.

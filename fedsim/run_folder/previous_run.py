@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import is_earlier_format
 from fedsim.core.config.input_files import HashedInputFile, rehash_input_files
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import is_same_setting
@@ -31,6 +30,7 @@ from fedsim.run_folder.migrations.stored_run import guess_moved_scenario_folders
 from fedsim.run_folder.reader import read_settings
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
 from fedsim.scenario.hashing import NOT_HASHED, scenario_hash
+from fedsim.scenario.loading import load_keys
 from fedsim.scenario.passwords import list_masked_addresses, list_missing_plugin_addresses, remember_passwords
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.scenario.serialization import map_addresses
@@ -52,23 +52,15 @@ class PreviousRun:
     scenario: Scenario
     scenario_hash: str
     planned_rounds: int
+    metadata: RunMetadata
     inputs: tuple[HashedInputFile, ...] = ()
     unhashed_inputs: tuple[str, ...] = ()
     """The input files whose content is unknown, because release 0.1 did not hash them."""
-    bug_fix_warnings: tuple[str, ...] = ()
-    """Descriptions of the numerical bug fixes that were released after the run began and that affect its results."""
-    first_format: int | None = None
-    """The format of the run folder when the run began. None stands for the current one."""
     frozen_weights: FrozenWeightsHash | None = None
     """The hash of the model's frozen weights when the run began."""
     library: str | None = None
     """The version of the native library that the run needs, if any."""
     branch: BranchPoint | None = None
-
-    @property
-    def began_in_old_format(self) -> bool:
-        """Whether an earlier release began the run."""
-        return is_earlier_format(self.first_format)
 
     def extend_scenario_to_rounds(self, rounds: int) -> Scenario:
         """Return the run's scenario extended to `rounds` rounds. Raise ScenarioError if that would remove rounds."""
@@ -133,21 +125,11 @@ def read_previous_run(folder: Path) -> PreviousRun:
             f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
         ) from error
     metadata.find_passwords(folder)
-    try:
-        now, inputs = _load_scenario_and_hash_inputs(path, metadata)
-    except ScenarioError:
-        moved = _load_moved_run(folder, metadata)
-        if moved is None:
-            _check_input_files_unchanged(folder, metadata)
-            raise
-        now, inputs = moved
-        scenario_folder = now.folder
-    else:
-        scenario_folder = now.folder if metadata.inputs else metadata.scenario["folder"]
-    metadata.reject_changed_inputs(folder, inputs if metadata.inputs is not None else ())
+    now, inputs = load_stored_scenario(folder, metadata)
+    scenario_folder = now.folder if metadata.inputs or inputs else metadata.scenario["folder"]
     try:
         settings = {**metadata.update_input_paths(now, inputs), "folder": scenario_folder}
-        with loading_saved_scenario(first_format=metadata.first_format):
+        with loading_saved_scenario():
             before = from_dict(settings, folder=scenario_folder)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
@@ -172,25 +154,49 @@ def read_previous_run(folder: Path) -> PreviousRun:
         replace(now, client=replace(now.client, began_on_pytorch=metadata.kernel != "native")),
         hash,
         before.rounds,
+        metadata,
         inputs,
         unhashed_inputs=tuple(map(str, inputs)) if metadata.inputs is None else (),
-        bug_fix_warnings=tuple(metadata.describe_bug_fixes_since_run(now)),
-        first_format=metadata.first_format,
         frozen_weights=metadata.frozen,
         library=metadata.library,
         branch=None if now.branch is None else BranchPoint.read(folder),
     )
 
 
-def _load_scenario_and_hash_inputs(
-    path: Path, metadata: RunMetadata, overrides: Overrides = ()
+def load_stored_scenario(
+    folder: Path, metadata: RunMetadata, keys: Collection[str] | None = None
 ) -> tuple[Scenario, tuple[HashedInputFile, ...]]:
-    with loading_saved_scenario(first_format=metadata.first_format):
-        scenario = load(path, overrides)
+    """Return a run's scenario.yaml and its input files, wherever they are now. With `keys`, leave out all others.
+
+    Raise InputsChangedError if the content of one of these files has changed.
+    """
+    if keys is not None and metadata.inputs:
+        metadata = replace(metadata, inputs=tuple(file for file in metadata.inputs if file.key[0] in keys))
+    try:
+        loaded = _load_scenario_and_hash_inputs(folder, metadata, keys)
+    except ScenarioError:
+        moved = _load_moved_run(folder, metadata, keys)
+        if moved is None:
+            _check_input_files_unchanged(folder, metadata)
+            raise
+        loaded = moved
+    if metadata.inputs is not None:
+        metadata.reject_changed_inputs(folder, loaded[1])
+    return loaded
+
+
+def _load_scenario_and_hash_inputs(
+    folder: Path, metadata: RunMetadata, keys: Collection[str] | None, overrides: Overrides = ()
+) -> tuple[Scenario, tuple[HashedInputFile, ...]]:
+    with loading_saved_scenario():
+        path = folder / SCENARIO_FILE
+        scenario = load(path, overrides) if keys is None else load_keys(path, keys, overrides)
         return scenario, hash_input_files(scenario, metadata.inputs or ())
 
 
-def _load_moved_run(folder: Path, metadata: RunMetadata) -> tuple[Scenario, tuple[HashedInputFile, ...]] | None:
+def _load_moved_run(
+    folder: Path, metadata: RunMetadata, keys: Collection[str] | None
+) -> tuple[Scenario, tuple[HashedInputFile, ...]] | None:
     """Load a run whose folder was moved together with its input files."""
     before = Path(metadata.scenario["folder"])
     for candidate in guess_moved_scenario_folders(before, metadata.folder, Path(os.path.abspath(folder))):
@@ -202,7 +208,7 @@ def _load_moved_run(folder: Path, metadata: RunMetadata) -> tuple[Scenario, tupl
                     moved_path = os.path.normpath(candidate / os.path.relpath(section[name], before))
                     overrides += [(".".join(key), moved_path)] if os.path.exists(moved_path.partition(":")[0]) else []
         with suppress(ScenarioError):
-            return _load_scenario_and_hash_inputs(folder / SCENARIO_FILE, metadata, overrides)
+            return _load_scenario_and_hash_inputs(folder, metadata, keys, overrides)
     return None
 
 

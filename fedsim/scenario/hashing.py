@@ -9,7 +9,6 @@ from hashlib import sha256
 from typing import Any
 
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile, hash_input_file, iterate_input_files
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.errors import ScenarioError
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
@@ -75,8 +74,8 @@ def _may_be_unrecorded(item: HashedInputFile) -> bool:
     # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
     if item.key == ("client", "app"):
         return True
-    # Release 0.3 recorded those files of a model on the hub that the cache happened to hold.
-    return item.role.startswith(DOWNLOAD_PREFIX) and not get_behaviors().hashes_used_model_files
+    # A record may list only those files of a model on the hub that the cache held. They pin its revision.
+    return item.role.startswith(DOWNLOAD_PREFIX)
 
 
 def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None = None) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
@@ -132,6 +132,13 @@ def rebuild(mapping: Mapping[str, Any], folder: str, references: Mapping[KeyPath
     return _validate_scenario(
         _resolve_python_object_references(read_scenario_from_mapping(mapping, (), folder, references))
     )
+
+
+def load_keys(path: str | os.PathLike[str], keys: Collection[str], overrides: Overrides) -> Scenario:
+    """Load some top-level keys of a stored scenario. The others get their defaults, so their files are not needed."""
+    raw = read_scenario(path, overrides)
+    tree = raw.tree and compare_entries.remove_scenario_sections(raw.tree, *(raw.tree.entries.keys() - {*keys}))
+    return _validate_scenario(_resolve_python_object_references(replace(raw, tree=tree)))
 
 
 def load_section(key: str, section: Mapping[str, Any], folder: str, overrides: Overrides = ()) -> Any:

@@ -18,7 +18,6 @@ from fedsim.core import Cohort, Diagnostics, Failure, Reply
 from fedsim.core.client_hooks import ClientInstructions
 from fedsim.core.contracts import NO_DIAGNOSTICS, Ids, Parameters, RuleState, Vector
 from fedsim.core.draw import Draw
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.update_coefficients import ClientUpdateCoefficients
 from fedsim.participation.message_account import RoundMessages
 
@@ -74,7 +73,7 @@ class ServerState:
     params: Parameters
     rule: RuleState
     optimizer: Any
-    stored_in_round: Ids | None = field(default=None, metadata={SAVED_AS: "written"})
+    stored_in_round: Ids | None = None
     correction: Any = None
     in_flight: JobsInFlight | None = None
     steps: Mapping[str, Any] | None = None

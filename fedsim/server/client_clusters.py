@@ -26,7 +26,7 @@ from fedsim.core import Cohort, Diagnostics, Population, Reply
 from fedsim.core.aggregation_requests import DELTA, group_clients_by_node, sum_statistics_exactly
 from fedsim.core.client_clustering import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.contracts import ConstantDuringRun, Ids, Parameters, RuleState, Vector
-from fedsim.core.state_serialization import SAVED_AS, VariableSizeState, flatten_state, pack_state, restore_state
+from fedsim.core.state_serialization import VariableSizeState, flatten_state, pack_state, restore_state
 from fedsim.core.update_coefficients import ClientUpdateCoefficients, replace_array_in_state
 from fedsim.participation.message_account import RoundMessages
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy, StepReport, sum_vectors_in_order
@@ -49,17 +49,15 @@ class ClusterState(VariableSizeState):
     server_states : the model and the aggregation state of each cluster.
     """
 
-    # Checkpoints store the name of this class, so renaming it would make them unreadable.
-    clustering: RuleState = field(metadata={SAVED_AS: "own"})
-    cluster_of: Ids = field(metadata={SAVED_AS: "of"})
-    server_states: tuple[ServerState, ...] = field(metadata={SAVED_AS: "each"})
-    strategy: ClusteredFLStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
+    clustering: RuleState
+    cluster_of: Ids
+    server_states: tuple[ServerState, ...]
+    strategy: ClusteredFLStrategy = field(repr=False, compare=False)
 
     def build_placeholder_for_restore(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
         """Return a state with the checkpoint's clusters and their clients, into which `arrays` can be loaded."""
-        # A checkpoint stores the state of cluster k under the name `each.k`.
-        count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
-        cluster_of = arrays["of"]
+        count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("server_states."))
+        cluster_of = arrays["cluster_of"]
         params = self.server_states[0].params
         states = (
             self.strategy.create_strategy_for_cluster(np.flatnonzero(cluster_of == model)).initialize_state(params)

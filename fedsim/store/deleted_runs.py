@@ -13,7 +13,6 @@ from pathlib import Path
 from sqlalchemy import select
 from sqlalchemy.exc import SQLAlchemyError
 
-from fedsim.core.behaviors import FORMATS
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
@@ -21,6 +20,7 @@ from fedsim.core.run_files import METADATA_FILE
 from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.migrations.releases import FORMATS
 from fedsim.run_folder.state import has_undelivered_events, read_json
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store

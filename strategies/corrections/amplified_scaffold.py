@@ -23,7 +23,7 @@ the updates, before `server_lr` and any server optimizer.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -33,7 +33,6 @@ from annotated_types import Ge
 from fedsim.core.aggregation_requests import LinearSum, Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.strategies.corrections.scaffold import check_optimizer_is_sgd, compute_mean_gradients
 
 
@@ -50,8 +49,8 @@ class AmplifiedScaffoldState:
     """
 
     mean: Vector
-    next_mean: Vector = field(metadata={SAVED_AS: "following"})
-    period_update: Vector = field(metadata={SAVED_AS: "way"})
+    next_mean: Vector
+    period_update: Vector
     visits: npt.NDArray[np.int64]
     population: Population
 

@@ -21,7 +21,7 @@ mini-batches, this is the paper's stochastic variant.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
@@ -31,14 +31,13 @@ from fedsim.core import rng
 from fedsim.core.aggregation_requests import Sums, Vector
 from fedsim.core.client_hooks import ClientHookInputs, ClientInstructions, Rows, TrainedClients, TrainingAdjustments
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
-from fedsim.core.state_serialization import SAVED_AS
 
 
 @dataclass(frozen=True)
 class ScaffnewState:
     """Scaffnew's server state: whether the clients averaged their models in the last round."""
 
-    communicated: bool = field(metadata={SAVED_AS: "met"})
+    communicated: bool
     population: Population
 
 

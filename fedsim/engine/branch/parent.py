@@ -21,6 +21,7 @@ from fedsim.engine.checkpoint.storage import (
     verify_checkpoint,
 )
 from fedsim.engine.experiment import Experiment, build_experiment
+from fedsim.engine.run.continuation import refuse_to_continue
 from fedsim.engine.run.folder import create_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.metrics import MetricsConfig
@@ -71,6 +72,9 @@ class Parent:
         # The checkpoint of an old interruption, or of a branch's start, may lie far behind the run's end.
         is_periodic = run.scenario.checkpoint is not None and last > (run.branch.round if run.branch else 0)
         if not is_periodic and last < end <= usable and summary.get("params_sha256"):
+            if run.metadata.began_in_earlier_release:
+                reason = f"finds no checkpoint of round {end}, and cannot replay the rounds of another release"
+                raise refuse_to_continue(run.metadata, reason)
             return cls(folder, run, end, saved, summary["params_sha256"])
         if saved is None:
             raise NoCheckpointError(
@@ -87,7 +91,7 @@ class Parent:
             metrics=MetricsConfig(),
             checkpoint=CheckpointConfig(every=self.round),
         )
-        with loading_saved_scenario(first_format=self.run.first_format):
+        with loading_saved_scenario():
             return build_experiment(scenario, None, self.run.inputs, branch=self.run.branch)
 
     def fetch_checkpoint(

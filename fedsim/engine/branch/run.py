@@ -24,9 +24,9 @@ from fedsim.engine.branch.state import carry_state_over, check_clients_can_follo
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.engine.checkpoint.storage import STATE_FILE, VerifiedCheckpoint, find_newest_checkpoint, write_checkpoint
 from fedsim.engine.experiment import Experiment, build_experiment
-from fedsim.engine.experiment.warnings import list_stored_run_warnings
 from fedsim.engine.round.early_stopping import maximizes_stop_metric
 from fedsim.engine.round.feature import RunState
+from fedsim.engine.run.continuation import require_same_jobs, require_same_reading
 from fedsim.engine.run.folder import check_out_folder, create_run_folder, list_optional_files
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
@@ -42,6 +42,7 @@ from fedsim.run_folder.copies import copy_metadata, copy_rounds
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.previous_run import require_passwords
 from fedsim.run_folder.reader import RunRecord
+from fedsim.run_folder.trained_by import continue_after, describe_releases
 from fedsim.scenario import STUDY_SECTIONS, Scenario, find_warnings, override, scenario_hash, slugify
 from fedsim.scenario.raw_scenario import DICT_FILE_NAME, Overrides
 from fedsim.store.run_folders import read_run_record
@@ -74,8 +75,13 @@ def execute_branch(
         scenario, changes = _change_scenario(parent, overrides, note)
     _check_destinations(parent, scenario, out, overwrite=overwrite)
     before = parent.build_experiment(scenario.engine)
+    require_same_reading(parent.run.metadata, before)
+    require_same_jobs(parent.run.metadata, before, parent.checkpoint)
+    trained_by = continue_after(parent.run.metadata.trained_by, parent.round)
+    if len(trained_by) > 1 and not sinks:
+        note(describe_releases(trained_by))
     point = _describe_branch_point(parent, before, changes)
-    with loading_saved_scenario(first_format=parent.run.first_format), _blaming_parent(parent):
+    with loading_saved_scenario(), _blaming_parent(parent):
         experiment = build_experiment(scenario, branch=point)
     check_clients_can_follow(before, experiment, changes)
     if scenario.rounds <= parent.round:
@@ -84,7 +90,7 @@ def execute_branch(
     frozen = check_frozen_weights(parent.folder, parent.run.frozen_weights, experiment, "start a new run")
     record = read_run_record(parent.folder)
     gaps = [f"{parent.folder} lacks {part}, and so does its branch" for part in record.missing]
-    for line in (*parent.run.bug_fix_warnings, *list_stored_run_warnings(experiment), *frozen, *gaps):
+    for line in (*frozen, *gaps):
         note(line)
     with temporary_run_folder("fs-branch-") as scratch:
         saved = parent.fetch_checkpoint(before, scratch, note)
@@ -134,7 +140,7 @@ def _change_scenario(
 ) -> tuple[Scenario, list[Change]]:
     past = parent.run
     single_run = [(name, None) for name in sorted(STUDY_SECTIONS) if getattr(past.scenario, name) is not None]
-    with loading_saved_scenario(first_format=past.first_format) if past.began_in_old_format else nullcontext():
+    with loading_saved_scenario() if past.metadata.began_in_earlier_release else nullcontext():
         scenario = override(past.scenario, [*single_run, *overrides])
         changes = list_changes(past.scenario, scenario, parent.round)
         warned = set()

@@ -83,7 +83,8 @@ def carry_state_over(
     """Return the state with which the branch begins. Raise ScenarioError if it cannot follow the changes."""
     old = _create_initial_state(parent)
     new = _create_initial_state(branch)
-    saved = checkpoint.load_state(old, [plugin.module for plugin in find_plugins(parent.scenario).values()])
+    modules = [plugin.module for plugin in find_plugins(parent.scenario).values()]
+    saved = checkpoint.load_state(old, parent.population, modules)
     if parent.gossip_settings is None:
         _add_selector(saved.progress, old.progress, new.progress, parent, checkpoint.round)
         _add_rounds_of_stored_updates(saved.progress, old.progress, new.progress)

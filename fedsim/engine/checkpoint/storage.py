@@ -20,37 +20,35 @@ import json
 import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zipfile import BadZipFile
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import NoCheckpointError, ScenarioError
+from fedsim.core import NoCheckpointError, Population, ScenarioError
 from fedsim.core.file_formats import VersionedFormat
 from fedsim.core.run_files import MANIFEST_FILE
 from fedsim.core.state_serialization import (
-    OUTLINE,
+    Arrays,
     UnsavableError,
-    flatten_state,
     pack_state,
     restore_state,
     save_arrays,
 )
 from fedsim.plugins.errors import PluginError
+from fedsim.run_folder.migrations import checkpoints as migrations
 from fedsim.system.files import check_path_is_valid, create_folder_atomically, hash_file
 from fedsim.system.remote_checkpoint_folder import Digests, RemoteCheckpointFolder, hash_files
 
+if TYPE_CHECKING:
+    from fedsim.clients.store import ClientStateLayout
 
-def _upgrade_manifest_from_format_1(manifest: dict[str, Any]) -> dict[str, Any]:
-    """Convert a checkpoint manifest from format 1 to 2, by adding empty evaluation results if it has none."""
-    return {"found": {}, **manifest}
-
-
-CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_upgrade_manifest_from_format_1,))
+CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (migrations.add_latest_results, dict))
 FORMAT_VERSION = CHECKPOINT_FORMAT.version
 STATE_FILE = "state.npz"
 
@@ -86,21 +84,44 @@ class VerifiedCheckpoint:
     location: Path | RemoteCheckpointFolder
     manifest: Manifest
     arrays: Mapping[str, npt.NDArray[Any]] | None = None
+    _copy: TemporaryDirectory[str] | None = None
 
     @property
     def round(self) -> int:
         """The last round that the checkpoint includes."""
         return self.manifest.round
 
-    def read_arrays(self) -> Mapping[str, npt.NDArray[Any]]:
+    @property
+    def is_migrated(self) -> bool:
+        """Whether the checkpoint has an earlier format."""
+        return self.manifest.format < FORMAT_VERSION
+
+    def read_arrays(self) -> Arrays:
         """Return the saved server state as arrays by name, from the checkpoint's file state.npz."""
         if isinstance(self.location, RemoteCheckpointFolder):
             assert self.arrays is not None, "`verify_checkpoint` reads the arrays of a remote checkpoint"
-            return self.arrays
-        with np.load(self.location / STATE_FILE, allow_pickle=False) as arrays:
-            return dict(arrays)
+            arrays = dict(self.arrays)
+        else:
+            with np.load(self.location / STATE_FILE, allow_pickle=False) as file:
+                arrays = dict(file)
+        return migrations.rename_fields(arrays) if self.is_migrated else arrays
 
-    def load_state(self, template: Any, modules: Sequence[str] = ()) -> Any:
+    def migrate_nodes(self, layout: ClientStateLayout) -> VerifiedCheckpoint:
+        """Return the checkpoint, or a temporary copy if its nodes' files have an earlier layout."""
+        names = migrations.list_gossip_node_files(self.manifest.files)
+        if not names:
+            return self
+        copy = TemporaryDirectory(prefix="fedsim-")
+        folder = Path(copy.name)
+        if isinstance(self.location, Path):
+            shutil.copytree(self.location, folder, dirs_exist_ok=True)
+        else:
+            self.location.download(folder)
+        (folder / MANIFEST_FILE).unlink()
+        migrations.convert_gossip_nodes(folder, names, layout, self.round)
+        return VerifiedCheckpoint(folder, replace(self.manifest, files=hash_files(folder)), _copy=copy)
+
+    def load_state(self, template: Any, population: Population, modules: Sequence[str] = ()) -> Any:
         """Load a run's training state from the checkpoint.
 
         The state consists of nested dataclasses, which the checkpoint holds as named arrays.
@@ -108,6 +129,7 @@ class VerifiedCheckpoint:
         Parameters
         ----------
         template : any state of the same run, such as its initial state. It shows which dataclasses to rebuild.
+        population : the run's clients.
         modules : the plugin modules in which to look for any further dataclasses.
 
         Raises
@@ -116,11 +138,10 @@ class VerifiedCheckpoint:
         """
         try:
             arrays = self.read_arrays()
-            return restore_state(
-                template if OUTLINE in arrays else _adapt_state_to_old_checkpoint(template, arrays),
-                arrays,
-                modules,
-            )
+            if self.is_migrated:
+                clients = population.training_clients
+                return migrations.restore_earlier_state(template, arrays, modules, clients, population.num_clients)
+            return restore_state(template, arrays, modules)
         except KeyError as error:
             raise NoCheckpointError(
                 f"{self.location}: the checkpoint lacks {error.args[0]}, because another fedsim version wrote it; "
@@ -130,28 +151,6 @@ class VerifiedCheckpoint:
             raise NoCheckpointError(
                 f"{self.location}: {STATE_FILE} does not match this run's state ({error}); start a new run"
             ) from error
-
-
-def _adapt_state_to_old_checkpoint(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Return a version of a run's initial state into which a checkpoint of fedsim 0.1 can be loaded.
-
-    Parameters
-    ----------
-    template : the initial state, which gives the structure of the state to load.
-    arrays : the content of the checkpoint.
-    """
-    # A run's state includes the states of other aggregation rules, whose bias and variance are measured for comparison.
-    # Release 0.1 compared fewer rules, and its checkpoints load only into a state with exactly the same rules. So
-    # remove each rule that has no saved state in the checkpoint.
-    progress = getattr(template, "progress", None)
-    if progress is None or not getattr(progress, "compared_rule_states", None):
-        return template
-    saved_states = {
-        tag: state
-        for tag, state in progress.compared_rule_states.items()
-        if flatten_state(state, f"progress.shadows.{tag}").keys() <= arrays.keys()
-    }
-    return replace(template, progress=replace(progress, compared_rule_states=saved_states))
 
 
 _FOLDER_PATTERN = "round-" + 8 * "[0-9]"
@@ -201,12 +200,12 @@ def write_checkpoint(
         _write_remote_checkpoint(base, state, write_nodes, manifest, keep, kept, on_step)
         return
     final = base / format_checkpoint_folder_name(round)
-    if final.exists():  # It was written before a rollback. If it is intact, its content is identical.
-        try:
-            verify_checkpoint(final, run, scenario_hash)
-            return
-        except NoCheckpointError:
-            shutil.rmtree(final)
+    if final.exists():
+        # It was written before a rollback. If it is intact and of this release, its content is identical.
+        with suppress(NoCheckpointError):
+            if not verify_checkpoint(final, run, scenario_hash).is_migrated:
+                return
+        shutil.rmtree(final)
     base.mkdir(parents=True, exist_ok=True)
     on_step("checkpoint.open")
     with create_folder_atomically(final) as folder:
@@ -295,8 +294,8 @@ def verify_checkpoint(
 
     try:
         raw = json.loads((path / MANIFEST_FILE).read_text(encoding="utf-8"))
-        CHECKPOINT_FORMAT.check_version(raw["format"], path)
-        raw = CHECKPOINT_FORMAT.upgrade(raw, path)
+        # The manifest keeps its number, because the other files are migrated when they are read.
+        raw = CHECKPOINT_FORMAT.upgrade(raw, path) | {"format": raw["format"]}
         files = {name: (str(digest), int(size)) for name, (digest, size) in raw["files"].items()}
         manifest = Manifest(**{**raw, "round": int(raw["round"]), "files": files})
         versions = {str(name): str(value) for name, value in raw["versions"].items()}

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from math import isnan, nan
 from typing import Any
 
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.metrics.summary_types import Summary
@@ -32,9 +31,9 @@ class EarlyStopping:
     next_start_s : the simulated time at which the next round starts, if it may have to wait for clients.
     """
 
-    latest_value: float = field(default=nan, metadata={SAVED_AS: "last"})
-    best_value: float = field(default=nan, metadata={SAVED_AS: "best"})
-    values_since_best: int = field(default=0, metadata={SAVED_AS: "since"})
+    latest_value: float = nan
+    best_value: float = nan
+    values_since_best: int = 0
     sent_bytes: float = 0.0
     virtual_s: float = 0.0
     finite: bool = True

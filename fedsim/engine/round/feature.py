@@ -6,11 +6,10 @@ The loop calls each method of `RoundFeature` on all features of a run, in the or
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 from fedsim.core import Failure
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.metrics.summary_types import Summary
 
 # `fedsim.run` imports the callbacks before its fork server starts, which must precede PyTorch.
@@ -30,7 +29,7 @@ class RunState(Generic[ProgressT]):
     """What the driver saves in a checkpoint. Each field but `progress` belongs to a feature, which keeps it current."""
 
     progress: ProgressT
-    early_stopping: Any = field(default=None, metadata={SAVED_AS: "watch"})
+    early_stopping: Any = None
     privacy: Any = None
     pause: Any = None
     group_counts: Any = None

@@ -6,7 +6,7 @@ Nothing here draws random numbers or affects training.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import isnan, sqrt
 from sys import float_info
 from typing import Any
@@ -19,7 +19,6 @@ from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strateg
 from fedsim.core.column_blocks import compute_dot
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.rng import Mask
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.update_age import compute_update_ages, read_max_update_age
 from fedsim.participation.message_account import MessageHistory
 from fedsim.participation.simulator import RoundAttendance
@@ -197,11 +196,11 @@ class RunTotals:
     """
 
     last_seen: npt.NDArray[np.int64]
-    effective_weights: Vector = field(metadata={SAVED_AS: "effective"})
+    effective_weights: Vector
     virtual_s: float = 0.0
     traffic_bytes: float = 0.0
     weights: InverseProbabilityTotals | None = None
-    unfetched_base_rank: Ids | None = field(default=None, metadata={SAVED_AS: "missed"})
+    unfetched_base_rank: Ids | None = None
     staleness: Ids | None = None
     has_uploaded: Mask | None = None
     download_changes: Ids | None = None

@@ -14,7 +14,6 @@ import numpy.typing as npt
 from fedsim.backends.grid import CollectedReplies, RoundWork
 from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState
-from fedsim.core.state_serialization import SAVED_AS
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.round.feature import RoundRecord
 from fedsim.engine.round.loop import CompletedRound, PendingEvaluation, RoundLoop
@@ -33,8 +32,8 @@ class TrainingState:
 
     round: int
     server: ServerState
-    totals: RunTotals = field(metadata={SAVED_AS: "ledger"})
-    compared_rule_states: Mapping[str, RuleState] = field(default_factory=dict, metadata={SAVED_AS: "shadows"})
+    totals: RunTotals
+    compared_rule_states: Mapping[str, RuleState] = field(default_factory=dict)
     selection: Any = None
 
 

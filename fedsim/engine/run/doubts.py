@@ -7,13 +7,12 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.sampling_variance import find_design_doubt
 from fedsim.engine.round.log_time import find_time_doubt
 from fedsim.metrics import Notice
-from fedsim.metrics.doubts import IGNORED_WORK, NOTICE_KINDS, RESCALED
+from fedsim.metrics.doubts import NOTICE_KINDS, RESCALED
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.measured.time import VIRTUAL_S
 from fedsim.metrics.setting_doubts import doubt_gossip_shares
 from fedsim.scenario.doubts import read_settings
-from fedsim.server.influence import has_unequal_steps
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 
 
@@ -43,7 +42,4 @@ def _find_bias_doubt(experiment: Experiment) -> str | None:
         return doubt_gossip_shares(read_settings(experiment.scenario, "client", "devices", "groups"))
     if strategy.rule is None or not strategy.rule.linear:
         return None
-    has_unequal_work = experiment.partial_work is not None or has_unequal_steps(experiment.population)
-    if has_unequal_work and not experiment.behaviors.counts_local_work:
-        return IGNORED_WORK
     return RESCALED if experiment.rescales_stored_updates else None

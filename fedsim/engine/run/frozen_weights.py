@@ -89,5 +89,5 @@ def compare_frozen_weights(
 
 def _hash_stored_model(folder: Path) -> str:
     run = read_previous_run(folder)
-    with loading_saved_scenario(first_format=run.first_format):
+    with loading_saved_scenario():
         return build_experiment(run.scenario, None, run.inputs, branch=run.branch).trainer.frozen_sha256 or ""

@@ -31,10 +31,11 @@ from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.preprocessing import write_preprocessing
 from fedsim.run_folder.formats.rounds import read_round_events
-from fedsim.run_folder.metadata import hide_new_passwords, write_run_metadata
+from fedsim.run_folder.metadata import hide_new_passwords, read_trained_by, write_run_metadata
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import copy_plugin_sources
 from fedsim.run_folder.state import has_undelivered_events
+from fedsim.run_folder.trained_by import TrainedBy, continue_after
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump
 from fedsim.scenario.serialization import hide_scenario_passwords
@@ -73,10 +74,12 @@ class RunOutputs:
         self.recorder = RunEventRecorder(sinks, EventLog(folder.path), catalog)
         self.backup: RunResultsBackup | None = None
         self.warm_start: WarmStart | None = None
+        self.trained_by: tuple[TrainedBy, ...] = ()
 
-    def begin(self, experiment: Experiment, inherited: Iterable[Event] | None) -> None:
+    def begin(self, experiment: Experiment, inherited: Iterable[Event] | None, after_round: int) -> None:
         """Back up an earlier result, describe the run, and record the results that a branch has `inherited`."""
         folder = self._folder
+        self.trained_by = continue_after(read_trained_by(folder.path), after_round)
         self.backup = folder.set_results_aside()
         text = dump(self._scenario)
         stored = format_scenario_header(experiment, self._hash) + dump(hide_new_passwords(self._given, folder.path))
@@ -90,7 +93,8 @@ class RunOutputs:
         seen = list_seen_examples(
             experiment.scenario, experiment.data, self.warm_start.seen if self.warm_start else None
         )
-        self._preprocessing = build_record(experiment), seen
+        choice = experiment.task_choice if experiment.task else None
+        self._preprocessing = build_record(experiment.scenario, experiment.data, choice), seen
         if self.backup is None:
             write_preprocessing(folder.path, *self._preprocessing)
         self._started = build_run_started_event(experiment, self._run, self._hash, self.home, self.store, text)
@@ -114,7 +118,7 @@ class RunOutputs:
             experiment.trainer.kernel_choice.kernel,
             experiment.native_library,
             self.mkl_branches,
-            experiment.first_format,
+            self.trained_by,
         )
 
     def finish(self, summary: Summary, write_models: Callable[[], None], notice: Callable[[str, str], None]) -> Summary:

@@ -24,9 +24,10 @@ from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import check_checkpoint_path, locate_checkpoints
 from fedsim.engine.checkpoint.storage import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
+from fedsim.engine.experiment.warnings import log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
+from fedsim.engine.run.continuation import refuse_to_continue, require_same_jobs, require_same_reading
 from fedsim.engine.run.folder import create_run_folder, list_optional_files, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
@@ -57,6 +58,7 @@ from fedsim.run_folder.previous_run import (
 )
 from fedsim.run_folder.reader import read_scenario_text, read_settings
 from fedsim.run_folder.state import FINISHED_STATUSES, UNFINISHED, has_lock_file, read_ending, read_run_id
+from fedsim.run_folder.trained_by import continue_after, describe_releases
 from fedsim.run_folder.user_files import require_free_names
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump, scenario_hash, slugify
@@ -233,7 +235,7 @@ class Run:
         if client is None and self.final.get("num_clusters", 1) > 1:
             log.warning("warning: this is the mean of the clusters' models, which the run did not score; name a client")
         module = self._build_module(model, position)
-        with loading_saved_scenario(first_format=model.metadata.first_format):
+        with loading_saved_scenario():
             return predict(model, module, data, position, reading)
 
     def _read_model(self, objects: Mapping[str, Any]) -> TrainedModel:
@@ -461,7 +463,7 @@ def open_new_run(
     if stored_branches is None:
         mkl.warn_of_missed_default()
     else:
-        for line in (*list_stored_run_warnings(experiment), *explain_missed_branch(stored_branches)):
+        for line in explain_missed_branch(stored_branches):
             log.warning("%s", line)
         if stored_branches.driver is not None and mkl.uses_branch(stored_branches.driver):
             options["mkl_branches"] = stored_branches
@@ -574,11 +576,9 @@ def open_existing_run(
             return
         require_cuda_if_requested(scenario.engine)
         require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
-        with loading_saved_scenario(first_format=previous.first_format):
-            # The caller's `data` has today's reading of the files.
-            experiment = build_experiment(
-                scenario, None if previous.began_in_old_format else data, previous.inputs, branch=previous.branch
-            )
+        with loading_saved_scenario():
+            experiment = build_experiment(scenario, data, previous.inputs, branch=previous.branch)
+        require_same_reading(previous.metadata, experiment)
         require_free_names(folder.path, folder.user_files, list_optional_files(experiment))
         frozen_warnings = check_frozen_weights(
             folder.path, previous.frozen_weights, experiment, "start a new run with `fedsim run`"
@@ -623,6 +623,11 @@ def open_existing_run(
             raise NoCheckpointError(
                 f"{folder.path}: the run's checkpoints are missing; start again with `fedsim run --overwrite`"
             )
+        require_same_jobs(previous.metadata, experiment, session.restored_checkpoint)
+        is_finished = summary.get("status") in FINISHED_STATUSES
+        if session.restored_checkpoint is None and is_finished and previous.metadata.began_in_earlier_release:
+            reason = "finds no checkpoint to continue from, and would replace the stored results with its own"
+            raise refuse_to_continue(previous.metadata, reason)
         if session.restored_checkpoint is None and recorded_rounds:
             could_checkpoint = scenario.strategy.resumable and not scenario.checkpoint
             advice = (
@@ -634,7 +639,10 @@ def open_existing_run(
         if not was_killed and has_rounds_csv_changed(folder.path, summary):
             session.warn(f"{ROUNDS_FILE} was altered after the run ended; its existing rows are kept as they are")
         missed = explain_missed_branch(mkl_branches)
-        for line in (*previous.bug_fix_warnings, *list_stored_run_warnings(experiment), *frozen_warnings, *missed):
+        trained_by = continue_after(previous.metadata.trained_by, session.last_restored_round)
+        if len(trained_by) > 1 and not options.get("sinks"):
+            log.warning("%s: %s", folder.path, describe_releases(trained_by))
+        for line in (*frozen_warnings, *missed):
             session.warn(line)
             # A call from Python has no console that would show the run's events.
             if not options.get("sinks"):

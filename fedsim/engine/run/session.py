@@ -63,6 +63,7 @@ from fedsim.run_folder.archive import upload_run_files
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.mkl_branches import MklBranches
+from fedsim.run_folder.trained_by import describe_releases
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import scenario_hash
 from fedsim.scenario.plugins import (
@@ -106,7 +107,7 @@ class RunSession:
     on_phase : a function that is called before each phase of a round and each stage of writing a checkpoint. It lets
         callers time these, and lets tests simulate a crash.
     stop_after_round : ends the training after this round, without changing the scenario.
-    hash : the scenario hash to keep, for a run that was started by a release that computed hashes differently.
+    hash : the scenario hash that a stored run keeps.
     callbacks : the user's callbacks.
     destination : if the run executes on another machine, the path to which its folder will be copied. The run's events
         are buffered until then.
@@ -191,6 +192,11 @@ class RunSession:
         """The number of rounds that the run has completed, including those before it was resumed."""
         return self.loop.last_round if self.loop else 0
 
+    @property
+    def last_restored_round(self) -> int:
+        """The round after which the training continues."""
+        return self.restored_checkpoint.round if self.restored_checkpoint else 0
+
     def run(self) -> Summary:
         """Train a run to its last round and return its summary. If the run fails, write summary.json before raising."""
         return drive_run_to_completion(self.run_as_pausable_generator())
@@ -200,12 +206,14 @@ class RunSession:
 
         This lets the caller train the clients of several runs in one batch.
         """
-        self.outputs.begin(self.experiment, self.inherited_events)
+        self.outputs.begin(self.experiment, self.inherited_events, self.last_restored_round)
         data = self.experiment.data
         status = "failed"
         error: BaseException | None = None
         if self.inherited_events is not None and (branch := self.experiment.branch):
             self._notice(describe_branch(branch), kind="branch", round=branch.round)
+        if len(self.outputs.trained_by) > 1:
+            self._notice(describe_releases(self.outputs.trained_by), kind="release")
         for item in list_plugins_without_source_file(self.scenario):
             self._notice(f"{item}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
         if self.outputs.warm_start:
@@ -400,7 +408,7 @@ class RunSession:
                     self.restored_checkpoint = find_newest_checkpoint(
                         self.checkpoint_location, self.run_id, self.scenario_hash, self.warn
                     )
-                checkpoint_round = self.restored_checkpoint.round if self.restored_checkpoint else 0
+                checkpoint_round = self.last_restored_round
                 self._notice(
                     f"{error}; going back to round {checkpoint_round}", kind="rollback", round=loop.last_round + 1
                 )
@@ -433,9 +441,10 @@ class RunSession:
         """
         branch = self.experiment.branch
         require_start(branch, saved)
+        saved = saved and saved.migrate_nodes(self.experiment.client_state)
         initial = loop.create_initial_state()
         plugins = [plugin.module for plugin in find_plugins(self.scenario).values()]
-        loop.restore(initial if saved is None else saved.load_state(initial, plugins))
+        loop.restore(initial if saved is None else saved.load_state(initial, self.experiment.population, plugins))
         loop.latest_results = {"final": {}, **(saved.manifest.found if saved else {})}
         round = loop.last_round
         # A hash cannot be rewound, so recompute it.

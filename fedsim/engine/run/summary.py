@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import asdict
 from typing import Any, Protocol
 
 import numpy.typing as npt
@@ -104,6 +105,8 @@ def _describe_run(session: SessionState) -> Summary:
         summary["parent"] = experiment.branch.describe()
     if session.outputs.warm_start:
         summary |= session.outputs.warm_start.summarize()
+    if len(session.outputs.trained_by) > 1:
+        summary["trained_by"] = [asdict(part) for part in session.outputs.trained_by]
     sizes = experiment.data.num_examples
     return {
         **summary,

@@ -15,9 +15,12 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.model_input_fields import InputField, InputFields
 from fedsim.core.wording import join_names_for_message
-from fedsim.engine.experiment import build_experiment
+from fedsim.data.quadratic import QuadraticData
+from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
+from fedsim.engine.experiment.model_inputs import fit_recurrent_model
+from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.engine.run.frozen_weights import compare_frozen_weights
-from fedsim.engine.trained.model_config import load_model_config
+from fedsim.engine.trained.model_config import load_model_config, reject_changed_settings
 from fedsim.engine.trained.record import build_record
 from fedsim.models import Model
 from fedsim.models.modules.building import build_model, build_parameter_layout
@@ -26,9 +29,9 @@ from fedsim.models.recurrent_network import RecurrentNetwork, SequenceForm
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.run_folder.formats.preprocessing import read_preprocessing
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
-from fedsim.run_folder.previous_run import read_previous_run, reject_changed_overrides_on_resume
-from fedsim.scenario.loading import use_python_objects_as_plugins
-from fedsim.scenario.sections import SerialEngine
+from fedsim.run_folder.migrations.readings import recover_reading
+from fedsim.run_folder.previous_run import load_stored_scenario
+from fedsim.scenario.loading import load_section, use_python_objects_as_plugins
 
 log = logging.getLogger("fedsim")
 
@@ -45,27 +48,21 @@ class TrainedModel:
 
     @classmethod
     def read(cls, folder: Path, objects: Mapping[str, Any], loaded: PluginConfig | None) -> TrainedModel:
-        """Read a run's folder. One of an earlier release has no record of the model, so its data are loaded."""
+        """Read a run's folder. If it has no record of the model, its data are loaded."""
         try:
             metadata = RunMetadata.read(folder)
         except METADATA_ERRORS as error:
             raise ScenarioError(f"{folder}: has no readable scenario; load its params.npz yourself") from error
         metadata.find_passwords(folder)
         record = read_preprocessing(folder)
-        with loading_saved_scenario(first_format=metadata.first_format):
+        with loading_saved_scenario():
             if "model" in record:
-                return cls(folder, metadata, load_model_config(folder, metadata, objects, loaded), record, objects)
-            with use_python_objects_as_plugins([*objects.items()]):
-                run = read_previous_run(folder)
-                reject_changed_overrides_on_resume(folder, run.scenario, [*objects.items()])
-            scenario = replace(
-                run.scenario,
-                engine=SerialEngine(nodes=run.scenario.engine.nodes),
-                client=replace(run.scenario.client, kernel="torch", timeout_s=None),
-            )
-            with torch.enable_grad():
-                experiment = build_experiment(scenario, None, run.inputs)
-            return cls(folder, metadata, experiment.scenario.model, build_record(experiment), objects)
+                config = load_model_config(folder, metadata, objects, loaded)
+            else:
+                reject_changed_settings(metadata, objects)
+                with use_python_objects_as_plugins([*objects.items()]), torch.enable_grad():
+                    config, record = _describe_from_data(folder, metadata)
+        return cls(folder, metadata, config, record, objects)
 
     def find_client(self, client: int | str | None) -> int | None:
         """Return a client's position. A text is a name, or a position if no name is a number."""
@@ -105,6 +102,19 @@ class TrainedModel:
         tensors = {name: torch.from_numpy(arrays[name]) for name in module.state_dict() if name in arrays}
         module.load_state_dict(tensors, strict=False)
         return module.eval()
+
+
+def _describe_from_data(folder: Path, metadata: RunMetadata) -> tuple[Model, dict[str, Any]]:
+    # Without `evaluate`, the held-out clients shape the scales, as they did in all runs that lack a record.
+    keys = ("name", "seed", "rounds", "folder", "data", "validation", "pooled", "model", "task")
+    scenario, _ = load_stored_scenario(folder, metadata, keys)
+    if personal := metadata.scenario.get("personal"):
+        scenario = replace(scenario, personal=load_section("personal", personal, scenario.folder))
+    scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
+    data = convert_data_for_model(scenario, scenario.load_data())
+    scenario = fit_recurrent_model(scenario, data)
+    choice = None if isinstance(data, QuadraticData) else TaskChoice(scenario, data)
+    return scenario.model, recover_reading(metadata.stored, build_record(scenario, data, choice))
 
 
 def _read_fields(saved: Mapping[str, Any]) -> InputFields:

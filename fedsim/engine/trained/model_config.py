@@ -29,8 +29,7 @@ def load_model_config(
     folder: Path, metadata: RunMetadata, objects: Mapping[str, Any], loaded: PluginConfig | None
 ) -> Model:
     """Return the model's config. `loaded` is the one with which this process trained, if it did."""
-    for key, value in objects.items():
-        _reject_changed_setting(metadata.scenario, key, value)
+    reject_changed_settings(metadata, objects)
     section = dict(metadata.scenario["model"])
     code = [file for file in metadata.inputs or () if file.key == ("model", "name") and file.path.endswith(".py")]
     changed = next((file.path for file in code if not is_unchanged(file)), None)
@@ -56,8 +55,13 @@ def load_model_config(
     return config.resolve_files(str(home))
 
 
-def _reject_changed_setting(settings: Mapping[str, Any], key: str, value: Any) -> None:
+def reject_changed_settings(metadata: RunMetadata, objects: Mapping[str, Any]) -> None:
     """Accept the objects that `fedsim.resume` needs, but no plain value other than the run's."""
+    for key, value in objects.items():
+        _reject_changed_setting(metadata.scenario, key, value)
+
+
+def _reject_changed_setting(settings: Mapping[str, Any], key: str, value: Any) -> None:
     names = key.split(".")
     if names[0] not in get_config_keys(Scenario):
         raise ScenarioError(f"{key}: is not a key of the run's scenario; leave it out")

@@ -27,12 +27,12 @@ from fedsim.data.new_data.table import encode_table
 from fedsim.data.reading.arrays import Array
 from fedsim.data.reading.table_folder import FILE_COLUMN
 from fedsim.data.reading.table_options import TableOptions
-from fedsim.engine.trained.earlier_outputs import recover_outputs
 from fedsim.engine.trained.model import TrainedModel
 from fedsim.engine.trained.outputs import USE_MODULE, check_task, decode_outputs
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.modules import random_generators
 from fedsim.plugins.errors import format_error
+from fedsim.run_folder.migrations.outputs import recover_outputs
 from fedsim.scenario.loading import load_section
 
 _FORMAT_KEYS = ("columns", "decimal", "delimiter", "encoding", "quoting", "sheet", "time_format")

@@ -14,19 +14,18 @@ from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
 from fedsim.data.plugin import get_builtin_data_option
 from fedsim.data.reading.table_encoding import ColumnEncoding, EncodedTable
-from fedsim.engine.experiment import Experiment
+from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.models.recurrent_network import RecurrentNetwork
+from fedsim.scenario import Scenario
 from fedsim.task import choose_default_loss
 from fedsim.task.outputs import get_outputs
 
 
-def build_record(experiment: Experiment) -> dict[str, Any]:
+def build_record(scenario: Scenario, data: ClientData, choice: TaskChoice | None) -> dict[str, Any]:
     """Return all that `load_model` and `predict` would otherwise learn from the training data."""
-    data = experiment.data
-    scenario = experiment.scenario
     targets = TargetSpec.from_data(data)
     fields = find_input_fields(data)
-    loss = (experiment.task and experiment.task.loss) or choose_default_loss(targets)
+    loss = (choice and choice.task.loss) or choose_default_loss(targets)
     form = scenario.model.form if isinstance(scenario.model, RecurrentNetwork) else None
     personal = scenario.personal
     model = {
@@ -35,7 +34,7 @@ def build_record(experiment: Experiment) -> dict[str, Any]:
         "num_classes": int(targets.num_classes),
         "outputs": int(loss.count_output_units(targets)),
         "output_kind": loss.model_output_kind,
-        **asdict(experiment.task_choice.outputs if experiment.task else get_outputs(loss, targets)),
+        **asdict(choice.outputs if choice else get_outputs(loss, targets)),
         "tokens": targets.has_integer_inputs,
         "fields": fields and asdict(fields),
         "sequence": form and asdict(form),

@@ -34,6 +34,7 @@ from fedsim.run_folder.discovery import find_source_run
 from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preprocessing
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.migrations.readings import recover_reading
 from fedsim.run_folder.plugin_files import is_unchanged
 from fedsim.scenario import Scenario, from_dict, to_mapping
 from fedsim.task import losses
@@ -109,7 +110,7 @@ def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | 
         return WarmStart(folder, None, None, unchecked=_describe_unchecked(f"{folder} has no readable record"))
     if "model" not in record and (loaded := _load_data_again(source)) is not None:
         scenario, data = loaded
-        record = describe_data(data) | record
+        record = recover_reading(source.stored, describe_data(data))
         seen = list_seen_examples(scenario, data)
     own = describe_data(experiment.data)
     differences = list(_list_differences(record, own)) if record else []
@@ -176,7 +177,7 @@ def _load_data_again(source: RunMetadata) -> tuple[Scenario, ClientData] | None:
     loss = (settings.get("task") or {}).get("loss")
     if loss and loss["kind"] in losses.get_catalog():
         kept["task"] = {"loss": loss}
-    with suppress(ScenarioError), loading_saved_scenario(first_format=source.first_format):
+    with suppress(ScenarioError), loading_saved_scenario():
         if all(map(is_unchanged, files)):
             scenario = from_dict(kept | {"model": "linear"}, folder=settings["folder"])
             return scenario, scenario.load_data()

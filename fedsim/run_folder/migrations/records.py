@@ -7,7 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import SCENARIO_FILE
+from fedsim.run_folder.migrations.releases import RELEASES
 
 
 def add_identity(record: dict[str, Any], folder: Path) -> None:
@@ -22,5 +24,8 @@ def add_identity(record: dict[str, Any], folder: Path) -> None:
 
 
 def add_results_version(record: dict[str, Any], folder: Path) -> None:
-    """No study reuses a run from before the results had a version."""
+    """No study reuses a run from before the results had a version. Nor was it recorded who resumed a run when."""
     record["results_version"] = 0
+    first = "0.1" if record["inputs"] is None else RELEASES[record["first_format"]]
+    release = first if record[KEY] == record["first_format"] else f"{first} to {RELEASES[record[KEY]]}"
+    record["trained_by"] = [{"release": release, "first_round": 1}]

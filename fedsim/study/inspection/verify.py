@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,7 +15,6 @@ import numpy.typing as npt
 
 from fedsim.backends.host_checks import require_library
 from fedsim.clients import mkl
-from fedsim.clients.gossip.state import compare_with_old_release
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
@@ -27,12 +25,11 @@ from fedsim.core.run_files import (
     CLIENT_MODELS_FILE,
     ROUNDS_FILE,
 )
-from fedsim.core.state_serialization import OUTLINE
 from fedsim.engine.checkpoint import storage as checkpoint
 from fedsim.engine.checkpoint.location import locate_checkpoints
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.experiment.warnings import list_stored_run_warnings
+from fedsim.engine.run.continuation import require_same_jobs, require_same_reading
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
 from fedsim.engine.run.session import RunSession
@@ -44,18 +41,17 @@ from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client_models, have_same_client_models
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.migrations.checkpoints import list_incomparable_arrays
+from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run, require_passwords
 from fedsim.run_folder.state import read_run_id, require_scenario
 from fedsim.run_folder.user_files import find_user_files
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import CheckpointConfig, Scenario
-from fedsim.scenario.numerical_fixes import list_corrected_counts
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
 from fedsim.system.files import check_path_is_valid
 from fedsim.system.signals import StopSignals, get_stop_signals
-
-OLDER_RELEASE_NOTE = "an earlier release began this run; the changelog lists changed results under Numerics"
 
 
 @dataclass(frozen=True)
@@ -163,9 +159,14 @@ def _rerun_rounds_and_compare(
         out.mkdir()
         copy_rounds(folder, out, first.round)
         run_folder = RunFolder(out)
-        with loading_saved_scenario(first_format=past.first_format):
+        with loading_saved_scenario():
             experiment = build_experiment(scenario, None, past.inputs, branch=past.branch)
         warnings = check_frozen_weights(folder, past.frozen_weights, experiment, "start a new run with `fedsim run`")
+        try:
+            require_same_reading(past.metadata, experiment)
+            require_same_jobs(past.metadata, experiment, first.checkpoint)
+        except ScenarioError as error:
+            return ReproducibilityCheckResult(None, None, (), (*checkpoint_errors, str(error)))
         session = RunSession(
             experiment,
             run_folder,
@@ -178,21 +179,21 @@ def _rerun_rounds_and_compare(
             mkl_branches=mkl_branches,
         )
         new_summary = session.run()
-        corrected = set() if past.first_format is None else list_corrected_counts(past.scenario, past.first_format)
+        others = past.metadata.list_other_releases(first.round, last.round)
+        if last.checkpoint is not None:
+            last = replace(last, checkpoint=last.checkpoint.migrate_nodes(experiment.client_state))
         result = _compare_original_and_repeat(
-            first, last, new_summary, folder, out, corrected, session.catalog, has_old_format=past.began_in_old_format
+            first, last, new_summary, folder, out, session.catalog, has_old_format=bool(others)
         )
         machine = last.checkpoint.manifest.versions if last.checkpoint else summary.get("machine", {})
         result = excuse_other_branch(result, mkl_branches, get_driver_branch(machine))
         remarks = [f"{', '.join(past.unhashed_inputs)}: not hashed when the run began"] if past.unhashed_inputs else []
         remarks += [*warnings, *result.remark.splitlines()]
-        if corrected:
-            counts = "epsilons" if "dp_epsilon" in corrected else "bytes and simulated time"
-            remarks.append(f"{counts} were not compared, because an earlier release counted them wrongly")
-        # A run that keeps a fault repeats its wrong results exactly.
-        remarks += [*past.bug_fix_warnings, *list_stored_run_warnings(experiment)]
-        if result.differences and past.began_in_old_format and not past.bug_fix_warnings:
-            remarks.append(OLDER_RELEASE_NOTE)
+        if result.differences and others:
+            remarks.append(
+                f"fedsim {' and '.join(others)} trained these rounds, and fedsim {THIS_RELEASE} repeated them; that "
+                "may be the cause, so see the changelog, or verify the run with its own release"
+            )
         return replace(result, differences=(*checkpoint_errors, *result.differences), remark="\n".join(remarks))
 
 
@@ -273,7 +274,6 @@ def _compare_original_and_repeat(
     summary: Summary,
     folder: Path,
     out: Path,
-    corrected: Collection[str],
     catalog: MetricCatalog,
     *,
     has_old_format: bool,
@@ -292,7 +292,7 @@ def _compare_original_and_repeat(
             run,
             summary["scenario_hash"],
         )
-        differences += _diff_checkpoints(last.checkpoint, repeated, corrected, has_old_format=has_old_format)
+        differences += _diff_checkpoints(last.checkpoint, repeated, has_old_format=has_old_format)
     if last.params_sha256 is not None:
         differences += diff_params(folder, out)
     if (
@@ -303,26 +303,18 @@ def _compare_original_and_repeat(
         compared.append("the clients' models")
         if not have_same_client_models(folder, out):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
-    lines = list(
-        _diff_round_metrics(folder, out, first.round, last.round, corrected, catalog, has_old_format=has_old_format)
-    )
+    lines = list(_diff_round_metrics(folder, out, first.round, last.round, catalog, has_old_format=has_old_format))
     return ReproducibilityCheckResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
-def _diff_checkpoints(
-    before: VerifiedCheckpoint, now: VerifiedCheckpoint, corrected: Collection[str], *, has_old_format: bool
-) -> Iterator[str]:
+def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, has_old_format: bool) -> Iterator[str]:
     """Yield a message for each client state file and each server state array that differs between two checkpoints."""
-    old_nodes = [int(match[1]) for name in before.manifest.files if (match := re.fullmatch(r"node-(\d+)\.npz", name))]
-    if old_nodes:
-        yield from _diff_old_gossip_nodes(before, now, old_nodes)
-    if not old_nodes:
-        for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
-            old_file = before.manifest.files.get(name)
-            new_file = now.manifest.files.get(name)
-            if old_file != new_file and not _has_same_arrays(before, now, name):
-                stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
-                yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
+    for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
+        old_file = before.manifest.files.get(name)
+        new_file = now.manifest.files.get(name)
+        if old_file != new_file and not _has_same_arrays(before, now, name):
+            stored_hash, new_hash = (entry[0] if entry else "missing" for entry in (old_file, new_file))
+            yield f"{name} of the checkpoint: the hash was {stored_hash}, but is {new_hash} in the repeated run"
     try:
         stored = before.read_arrays()
         computed = now.read_arrays()
@@ -330,10 +322,7 @@ def _diff_checkpoints(
         yield f"{checkpoint.STATE_FILE} of the checkpoint: cannot be read ({error})"
         return
     # The state may gain fields between releases, so an old checkpoint is compared on the arrays that it has.
-    # Release 0.1 also counted bytes and time in runs without `stop`. The rows of rounds.csv hold the same numbers.
-    ignored = {OUTLINE, "watch.sent_bytes", "watch.virtual_s"} if OUTLINE not in stored else {OUTLINE}
-    ignored |= {name for name in stored if name.rpartition(".")[2] in corrected}
-    for name in sorted({*stored, *(() if has_old_format else computed)} - ignored):
+    for name in sorted({*stored, *(() if has_old_format else computed)} - list_incomparable_arrays(stored)):
         if name not in stored or name not in computed:
             problem = "missing from the saved run" if name in computed else "missing from the repeated run"
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {problem}"
@@ -365,15 +354,6 @@ def _has_same_arrays(before: VerifiedCheckpoint, now: VerifiedCheckpoint, name: 
         return False
 
 
-def _diff_old_gossip_nodes(before: VerifiedCheckpoint, now: VerifiedCheckpoint, nodes: list[int]) -> Iterator[str]:
-    """Compare by content, because release 0.3 saved the state of a gossip node in other files."""
-    assert isinstance(now.location, Path), "the repeated run saves to a temporary folder"
-    with _open_files(before, "node-") as folder:
-        for node in nodes:
-            for part in compare_with_old_release(folder, now.location, node):
-                yield f"node-{node}.npz of the checkpoint: {part} differs"
-
-
 def _get_dtype_shape_and_bytes(array: npt.NDArray[Any]) -> tuple[object, ...]:
     return array.dtype, array.shape, array.tobytes()
 
@@ -383,7 +363,6 @@ def _diff_round_metrics(
     now: Path,
     first: int,
     last: int,
-    corrected: Collection[str],
     catalog: MetricCatalog,
     *,
     has_old_format: bool,
@@ -398,12 +377,10 @@ def _diff_round_metrics(
         left = old_rows.get(str(round), {})
         right = new_rows.get(str(round), {})
         # An old run lacks the columns that were added since.
-        names = [name for name in (left if has_old_format and left else {**left, **right}) if name not in corrected]
+        names = left if has_old_format and left else {**left, **right}
         for name in (name for name in names if _is_reproducible(name, catalog, has_old_format=has_old_format)):
             values = left.get(name, ""), right.get(name, "")
-            if values[0] != values[1] and not (
-                has_old_format and name == "dp_epsilon" and _is_saved_epsilon_still_valid(*values)
-            ):
+            if values[0] != values[1]:
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
 
 
@@ -412,14 +389,3 @@ def _is_reproducible(name: str, catalog: MetricCatalog, *, has_old_format: bool)
     if metric is None:  # A plugin returned it. The suffix marks seconds.
         return not (has_old_format or name.endswith("_s"))
     return metric.reproducible
-
-
-def _is_saved_epsilon_still_valid(stored: str, computed: str) -> bool:
-    """Return whether a saved differential privacy epsilon is at least the recomputed one, and so still valid.
-
-    fedsim 0.2 computed looser bounds, which `fedsim verify` must not report as differences.
-    """
-    try:
-        return float(computed) <= float(stored)
-    except ValueError:
-        return False

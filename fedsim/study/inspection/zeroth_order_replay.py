@@ -70,7 +70,7 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
         recorded = read_scalars_sent_by_clients(folder)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
-    with loading_saved_scenario(first_format=past.first_format):
+    with loading_saved_scenario():
         experiment = replace(build_experiment(past.scenario, None, past.inputs), recorded_scalars=recorded)
     replayed_digest = hash_params(_replay_rounds(experiment, last))
     differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
