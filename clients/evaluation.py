@@ -47,7 +47,6 @@ from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.text_plan import TextPlan
 from fedsim.data import Partitioned, QuadraticData
@@ -241,7 +240,7 @@ class Evaluator:
     def _cached_forward(self) -> CachedForward | None:
         if not self.may_cache_features or takes_whole_output(self._loss):
             return None
-        tuned = self._kernel in TUNED_KERNELS
+        tuned = self._kernel == "tuned_sequential"
         backbone = find_cacheable_backbone(self._config, self._module, self._read_trial_batch, tuned=tuned)
         if backbone is None:
             return None
@@ -281,7 +280,7 @@ class Evaluator:
             )
             return size
         is_native = self._kernel == "native"
-        is_convolutional = self._kernel in TUNED_KERNELS or (is_native and has_convolutions(self._module))
+        is_convolutional = self._kernel == "tuned_sequential" or (is_native and has_convolutions(self._module))
         if is_native and not is_convolutional and NATIVE_BATCH_SIZE * example_bytes <= 2 * LARGE_BATCH_BYTES:
             return NATIVE_BATCH_SIZE
         is_tuned = is_convolutional and self._sized_for == "cpu"

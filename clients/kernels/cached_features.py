@@ -24,7 +24,6 @@ from fedsim.clients.kernels.step_hooks.runner import LaneHooks
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.data.fixed_examples import read_fixed_examples
 from fedsim.models import Model
 from fedsim.models.modules.frozen_backbone import FrozenBackbone
@@ -93,7 +92,7 @@ def find_client_features(
         return None
     if work.augment or work.precision != "float32" or work.gradient_checkpointing:
         return None
-    backbone = find_cacheable_backbone(config, module, read_trial_batch, tuned=choice.kernel in TUNED_KERNELS)
+    backbone = find_cacheable_backbone(config, module, read_trial_batch, tuned=choice.tuning is not None)
     if backbone is None:
         return None
     device = next(module.parameters()).device

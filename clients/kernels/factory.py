@@ -15,15 +15,11 @@ import torch
 from fedsim.clients.custom.kernel import UserTrainingCodeKernel
 from fedsim.clients.kernels import Kernel
 from fedsim.clients.kernels.cached_features import CachedFeaturesKernel, ClientFeatures, find_client_features
-from fedsim.clients.kernels.convnets.convolution import (
-    ConvnetTrainingStepper,
-    ConvolutionKernel,
-    OptimizedConvSequentialKernel,
-)
+from fedsim.clients.kernels.convnets.convolution import OptimizedConvSequentialKernel
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import create_example_source
 from fedsim.clients.kernels.fast_dropout import gains_from_fast_dropout
-from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_convolution_kernel, choose_kernel
+from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_kernel, tune_convolutions
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
@@ -141,7 +137,7 @@ class KernelFactory:
             with suppress(UnsupportedError):
                 return self._choose_native(sample, tokens=tokens, allows_python=False)
         if self.device.type == "cpu" and not tokens and not takes_whole_output(loss):
-            choice = choose_convolution_kernel(choice, self.work, module, shape, loss)
+            choice = tune_convolutions(choice, self.work, module, shape)
         if sample is None or choice.kernel == "quadratic":
             return choice
         # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
@@ -216,12 +212,8 @@ class KernelFactory:
             lanes = LaneKernel(StatefulStepper(model), *common)
             sequential = self.build(KernelChoice("sequential", 1, choice.reason), data, work)
             return StatefulLaneKernel(model, lanes, sequential, self.module_buffers, choice.min_batched_clients)
-        if choice.chain is not None and not choice.is_sequential:
-            return LaneKernel(ConvnetTrainingStepper(choice.chain), *common, runner)
         options: dict[str, Any] = {"module_buffers": self.module_buffers, "running_stats_layers": norm_layers}
         options["is_custom"] = check is not _BUILT_IN
-        if choice.chain is not None:
-            return ConvolutionKernel(choice.chain, module, self.loss, *common, **options, hook_runner=runner)
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
             options["uses_backward"] = choice.uses_backward

@@ -11,15 +11,13 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, Float64Sums
-from fedsim.clients.kernels.convnets.convnet_tracing import TracedLayerSequence, trace_module_into_layer_sequence
+from fedsim.clients.kernels.base import Float64Sums
 from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
 from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.native.sums import NATIVE_SUMS
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.local_training import TUNED_KERNELS
 from fedsim.core.text_plan import TextPlan
 from fedsim.models import Model
 from fedsim.models.modules import torch_private
@@ -27,7 +25,6 @@ from fedsim.models.modules.activation_memory import estimate_activation_bytes_pe
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.optimizers import create_optimizer
 from fedsim.task import Loss
-from fedsim.task.losses.cross_entropy import CrossEntropy
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 """The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
@@ -52,7 +49,6 @@ class KernelChoice:
     lane_size : the number of clients that train together in one batched operation.
     reason : the reason for the choice, for the log.
     uses_backward : whether the sequential kernel computes gradients with `loss.backward()`.
-    chain : the model's layers, for the `convolution` kernel.
     tuning : the speedups that the `tuned_sequential` kernel applies.
     min_batched_clients : `vmap` leaves fewer clients than this to a plain loop.
     layers : the batch normalization and dropout of a model that trains in lanes on a GPU.
@@ -66,7 +62,6 @@ class KernelChoice:
     lane_size: int
     reason: str
     uses_backward: bool = False
-    chain: TracedLayerSequence | None = None
     tuning: ConvolutionSpeedups | None = None
     min_batched_clients: int = 1
     layers: LaneLayers | None = None
@@ -88,7 +83,7 @@ class KernelChoice:
     @property
     def is_sequential(self) -> bool:
         """Whether clients train one at a time."""
-        return self.kernel in ("sequential", "native") or (self.kernel in TUNED_KERNELS and self.lane_size == 1)
+        return self.kernel in ("sequential", "tuned_sequential", "native")
 
     @property
     def sums(self) -> Float64Sums:
@@ -115,7 +110,7 @@ def choose_kernel(
     # Quadratic problems always use the `quadratic` kernel. `lane: 1`, bfloat16, gradient accumulation and gradient
     # checkpointing select `sequential`. Linear layers with ReLU use `stack` if the loss has a hand-written derivative.
     # Other models use `vmap`, unless `dense` or a plain loop is faster. `module_check` says what suits a custom model.
-    # Convolutional models on a CPU train one client at a time, unless `choose_convolution_kernel` changes that.
+    # Convolutional models on a CPU train one client at a time.
     device_type = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[device_type]
     size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
@@ -193,37 +188,12 @@ def estimate_client_bytes(
     return max(client_bytes, _estimate_peak_gpu_bytes(work, size, 0) + forward_bytes)
 
 
-def choose_convolution_kernel(
-    choice: KernelChoice, work: LocalTrainingConfig, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
+def tune_convolutions(
+    choice: KernelChoice, work: LocalTrainingConfig, module: nn.Module, input_shape: tuple[int, ...]
 ) -> KernelChoice:
-    """Return a faster implementation of local training (a kernel) for a convolutional network on a CPU.
-
-    If there is none, return the earlier `choice`. The module must take floating-point inputs.
-    """
-    # A plain sequence of layers uses the `convolution` kernel. It trains several clients at once if it has few channels
-    # and the loss is cross-entropy. Other networks use `tuned_sequential` if a speedup applies.
-    if work.lane == 1 or work.memory_saving_option is not None:
+    """Replace a plain loop on a CPU by `tuned_sequential` if a speedup applies. The module must take floats."""
+    if choice.kernel != "sequential" or work.lane == 1 or work.memory_saving_option is not None:
         return choice
-    chain = trace_module_into_layer_sequence(module, input_shape)
-    reason = "a chain of convolutions and dense layers"
-    if (
-        chain is not None
-        and chain.is_batchable
-        and type(loss) is CrossEntropy
-        and work.batch_size <= MAX_EXAMPLES_PER_PASS
-    ):
-        size = sum(parameter.numel() for parameter in list_trainable_parameters(module))
-        client_bytes = 2 * 4 * size + work.batch_size * measure_saved_activation_bytes(module, input_shape)
-        lane = (
-            count_clients_fitting_in_memory(work.lane_bytes or LANE_BYTES["cpu"], client_bytes)
-            if work.lane == "auto"
-            else work.lane
-        )
-        return KernelChoice("convolution", lane, reason, chain=chain)
-    if choice.kernel != "sequential":
-        return choice
-    if chain is not None:
-        return KernelChoice("convolution", 1, reason, chain=chain)
     tuning = find_convolution_speedups(module, input_shape)
     if not tuning.describe():
         return choice

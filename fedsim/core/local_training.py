@@ -31,8 +31,6 @@ BATCH_OPTIONS = ("local_steps", "local_epochs", "batch_size", "drop_last", "augm
 METHOD_OPTIONS = ("samples", "epsilon")
 """Options that only one training method accepts."""
 Beta = Annotated[float, Ge(0), Lt(1)]
-TUNED_KERNELS = ("convolution", "tuned_sequential")
-"""Faster training implementations for convolutional networks on a CPU. They round differently from `sequential`."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,8 +1,9 @@
-"""The kernels for convolutional networks agree with the sequential kernel, which equals a torch.optim loop."""
+"""The tuned kernel for convolutional networks agrees with the sequential kernel, which equals a torch.optim loop."""
 
 from __future__ import annotations
 
 import threading
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,11 +17,11 @@ from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import sequential
 from fedsim.clients.kernels.convnets import convolution, winograd
-from fedsim.clients.kernels.convnets.conv_layers import ForwardBackwardState, WinogradConvolution, to_channels_last
-from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
+from fedsim.clients.kernels.convnets.channels_last import to_channels_last
+from fedsim.clients.kernels.tracing.table import UnsupportedError
+from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.clients.training import Trainer
 from fedsim.core import Examples, LocalTrainingConfig
-from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.modules.fx_tracing import trace
@@ -34,11 +35,6 @@ SHAPE = (2, 16, 16)
 COUNTS = np.array([5, 0, 1, 8])
 CLIENTS = np.arange(len(COUNTS))
 WORK = LocalTrainingConfig(kernel="torch", batch_size=4, lr=0.02)
-
-
-@pytest.fixture(params=[None, 1], ids=["in lanes", "one at a time"])
-def work(request):
-    return replace(WORK, lane_bytes=request.param)
 
 
 def load_model(name, **options):
@@ -69,40 +65,20 @@ def compare_evaluation(model, trainer, data):
     )
 
 
-@pytest.mark.parametrize(
-    ("model", "shape", "forms"),
-    [
-        (LeNet(), (1, 28, 28), {"WindowConvolution"}),
-        (LeNet(padded=False), (3, 19, 17), {"StripConvolution", "WindowConvolution"}),
-        (LeNet(), (3, 15, 18), {"StripConvolution", "WindowConvolution"}),
-        (Cnn(channels=(14,), kernel=5, dense=()), (3, 9, 8), {"PooledConvolution"}),
-        (Cnn(dense=(8,)), (3, 20, 20), {"PooledConvolution"}),
-        (Cnn(channels=(32, 64), kernel=5, dense=()), (1, 28, 28), {"PooledConvolution"}),
-    ],
-)
+@pytest.mark.parametrize(("model", "shape"), [(LeNet(), (1, 28, 28)), (Cnn(dense=(8,)), (3, 20, 20))])
 @pytest.mark.slow
-def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, monkeypatch):
+def test_built_in_models_agree_with_the_sequential_kernel(model, shape):
     data = ragged(shape, COUNTS)
-    trainer = compare(model, "convolution", data=data)
-    names = {type(layer).__name__ for layer in trainer.kernel_choice.chain.layers}
-    assert names & {"Convolution", "PooledConvolution", "StripConvolution", "WindowConvolution"} == forms
-    monkeypatch.setattr(convolution, "EVALUATION_PASS_SIZE", 1)
-    compare_evaluation(model, trainer, data)
-
-
-def test_strips_train_in_lanes_and_one_at_a_time(work):
-    trainer = compare(LeNet(), "convolution", work, ragged((3, 16, 17), COUNTS))
-    assert type(trainer.kernel_choice.chain.layers[0]).__name__ == "StripConvolution"
-    assert trainer.kernel_choice.is_sequential == (work.lane_bytes == 1)
+    compare_evaluation(model, compare(model, "tuned_sequential", data=data), data)
 
 
 @pytest.mark.parametrize("name", ["Tutorial", "Dropping", "classic", "unusual", "deep"])
 @pytest.mark.slow
-def test_custom_chains_agree_with_the_sequential_kernel(name):
+def test_custom_models_agree_with_the_sequential_kernel(name):
     model = load_model(name)
     # The gradients of `unusual` are small, and its update must be far larger than the rounding of its weights.
     work = replace(WORK, lr=0.2) if name == "unusual" else WORK
-    compare_evaluation(model, compare(model, "convolution", work), ragged(SHAPE, COUNTS))
+    compare_evaluation(model, compare(model, "tuned_sequential", work), ragged(SHAPE, COUNTS))
 
 
 @pytest.mark.parametrize(
@@ -115,48 +91,24 @@ def test_custom_chains_agree_with_the_sequential_kernel(name):
     ],
 )
 @pytest.mark.slow
-def test_the_options_of_local_training_apply(options, work):
-    compare(LeNet(), "convolution", replace(work, **options))
-
-
-@pytest.mark.parametrize("field", ["shift", "start", "frozen"])
-@pytest.mark.slow
-def test_corrections_and_frozen_tensors_apply(field, work):
-    start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).create_initial_model()
-    rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
-    value = {"shift": rows, "start": start + rows, "frozen": frozenset({0, 4})}[field]
-    compare(LeNet(), "convolution", work, build_adjustments=lambda _: TrainingAdjustments(**{field: value}))
+def test_the_options_of_local_training_apply(options):
+    compare(LeNet(), "tuned_sequential", replace(WORK, **options))
 
 
 def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
     data = with_targets(ragged(SHAPE, COUNTS), np.linspace(0, 1, COUNTS.sum(), dtype=np.float32))
-    compare(LeNet(), "convolution", data=data, loss=Mse())
-    for kernel in (sequential, convolution):
-        monkeypatch.setattr(kernel, "MAX_EXAMPLES_PER_PASS", 3)
-    compare(LeNet(), "convolution", data=data, loss=Mse())
-    compare(LeNet(), "convolution", replace(WORK, lane_bytes=1))
+    compare(LeNet(), "tuned_sequential", data=data, loss=Mse())
+    monkeypatch.setattr(sequential, "MAX_EXAMPLES_PER_PASS", 3)
+    compare(LeNet(), "tuned_sequential", data=data, loss=Mse())
 
 
-@pytest.mark.parametrize(
-    ("model", "kernel"), [(LeNet(), "convolution"), (Cnn(channels=(256, 256), dense=()), "convolution")]
-)
-def test_an_empty_background_passes_no_gradient(model, kernel):
+@pytest.mark.parametrize("model", [LeNet(), Cnn(channels=(256, 256), dense=())])
+def test_an_empty_background_passes_no_gradient(model):
     # With biases of zero, the background lies exactly on the corner of each ReLU, and its pooling windows are tied.
     data = ragged((1, 16, 16), COUNTS)
     x = np.zeros_like(data.x)
     x[..., 3:8, 5:8] = data.x[..., 3:8, 5:8]
-    compare(model, kernel, replace(WORK, local_steps=1), replace(data, x=x))
-
-
-def test_only_chains_with_few_channels_train_in_lanes():
-    def choose_lane(model, **options):
-        trainer = Trainer(model, replace(WORK, **options), ragged((1, 28, 28), COUNTS), 7)
-        assert trainer.kernel_choice.kernel == "convolution"
-        return trainer.kernel_choice.lane_size
-
-    assert choose_lane(LeNet(), batch_size=10) > choose_lane(LeNet(), batch_size=64) > 1
-    assert choose_lane(LeNet(), lane=3) == 3
-    assert choose_lane(LeNet(), batch_size=512) == choose_lane(Cnn()) == 1
+    compare(model, "tuned_sequential", replace(WORK, local_steps=1), replace(data, x=x))
 
 
 def test_a_result_does_not_depend_on_the_clients_before_it():
@@ -202,7 +154,8 @@ def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
                     weight.data.clamp_(-5, 5)
             return functional.softmax(self.layers(x), -2 if effect == "softmax over the batch" else -1)
 
-    assert (trace_module_into_layer_sequence(Net(), SHAPE) is None) == (effect is not None)
+    with pytest.raises(UnsupportedError) if effect else nullcontext():
+        trace_table(Net(), SHAPE)
 
 
 @pytest.mark.parametrize(
@@ -212,11 +165,7 @@ def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
 def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, dilation, safe):
     module = nn.Sequential(nn.Conv2d(channels, 3, side, stride, dilation=dilation), nn.Flatten())
     shape = channels, 8, 8
-    assert (
-        (trace_module_into_layer_sequence(module, shape) is not None)
-        == convolution.find_convolution_speedups(module, shape).channels_last
-        == safe
-    )
+    assert convolution.find_convolution_speedups(module, shape).channels_last == safe
 
 
 @pytest.mark.parametrize("stride", [1, 2])
@@ -259,11 +208,7 @@ def test_wide_layers_agree_with_autograd_on_small_and_large_batches(examples, mo
     with winograd.WinogradMode(skips_small_batches=True):
         y = torch.conv2d(to_channels_last(x), weight, None, (1, 1), (1, 1), (1, 1), 1)
     torch.testing.assert_close((y, *torch.autograd.grad(y, (x, weight), error)), expected, rtol=0, atol=3e-4)
-    with torch.no_grad():
-        state = ForwardBackwardState([weight])
-        y, backward = WinogradConvolution(0)(x, state)
-        torch.testing.assert_close((y, backward(error), state.gradients[0]), expected, rtol=0, atol=3e-4)
-    assert len(calls) == (2 if examples == 16 else 0)
+    assert len(calls) == (1 if examples == 16 else 0)
 
 
 def test_tracing_lets_other_threads_call_their_modules():

@@ -263,7 +263,7 @@ class Apply(nn.Module):
 
 def choose_kernel(family, middle, kernel="torch", hook=None):
     def make(_, classes):
-        first = (nn.Conv2d(1, 2, 3), nn.Flatten()) if family == "convolution" else (nn.Flatten(), nn.Linear(16, 8))
+        first = (nn.Conv2d(1, 2, 3), nn.Flatten()) if family == "tuned_sequential" else (nn.Flatten(), nn.Linear(16, 8))
         module = nn.Sequential(
             *first, Apply(middle), nn.Tanh() if family == "dense" else nn.ReLU(), nn.Linear(8, classes)
         )
@@ -274,7 +274,7 @@ def choose_kernel(family, middle, kernel="torch", hook=None):
     return Trainer(Written(make=make), LocalTrainingConfig(kernel=kernel), ragged((1, 4, 4)), 0).kernel_choice.kernel
 
 
-@pytest.mark.parametrize("family", ["stack", "dense", "convolution"])
+@pytest.mark.parametrize("family", ["stack", "dense", "tuned_sequential"])
 @pytest.mark.slow
 def test_no_kernel_drops_a_backward_pass_that_is_idle_on_the_trial_batch(family):
     assert choose_kernel(family, lambda x: x) == family
@@ -288,8 +288,6 @@ def test_no_kernel_drops_a_backward_pass_that_is_idle_on_the_trial_batch(family)
         ("stack", lambda x: x.contiguous() * 1.0, "stack"),
         ("stack", lambda x: x.clone(), "vmap"),
         ("dense", lambda x: x.contiguous(), "vmap"),
-        ("convolution", lambda x: x / 2, "convolution"),
-        ("convolution", lambda x: x / x.size(1), "tuned_sequential"),
     ],
 )
 def test_the_pytorch_kernels_take_only_the_spellings_of_their_release(family, middle, kernel):

@@ -10,14 +10,12 @@ import pytest
 import torch
 from torch import nn
 
-from fedsim.clients.kernels.convnets.conv_layers import ForwardBackwardState
-from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
 from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.convnets.folded_module import fold_module
-from fedsim.clients.kernels.convnets.norm_layers import BatchNorm
+from fedsim.clients.kernels.tracing.table import UnsupportedError
+from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.clients.training import Trainer
 from fedsim.models.mobilenet_v2 import MobileNetV2
-from fedsim.models.modules.buffers import set_training_mode
 from tests.clients import conv_nets
 from tests.clients.fakes import ragged
 from tests.clients.test_convolution import CLIENTS, COUNTS, SHAPE, WORK, load_model
@@ -45,46 +43,10 @@ def assert_near(found, expected, floor=0.0):
     assert (found - expected).abs().max() <= 2e-5 * max(expected.abs().max(), floor)
 
 
-@pytest.mark.parametrize("buffers", ["average", "frozen"])
-@pytest.mark.parametrize("name", CHAINS)
-def test_training_agrees_with_autograd_in_float64(name, buffers):
-    module = build(name)
-    set_training_mode(module, buffers)
-    chain = trace_module_into_layer_sequence(module, SHAPE)
-    randomize(module)
-    exact = deepcopy(module).double()
-    for examples in (7, 3):
-        x, error = torch.randn(examples, *SHAPE) + 1, torch.randn(examples, 4)
-        state = ForwardBackwardState([weight.detach() for weight in module.parameters()])
-        torch.manual_seed(examples)
-        expected = exact(x.double())
-        gradients = torch.autograd.grad(expected, [*exact.parameters()], error.double())
-        torch.manual_seed(examples)
-        with torch.inference_mode():
-            output, passes = chain.forward(x, state)
-            for backward in reversed(passes):
-                error = backward(error)
-        assert_near(output, expected)
-        for index, gradient in enumerate(gradients):
-            # The gradient of a bias before a normalization is zero.
-            assert_near(state.gradients[index], gradient, floor=1.0)
-        for found, wanted in zip(module.buffers(), exact.buffers(), strict=True):
-            assert_near(found, wanted)
-
-
-def test_statistics_of_a_large_batch_with_a_constant_background_keep_their_digits():
-    x = torch.full((64, 8, 32, 32), 3.1).to(memory_format=torch.channels_last)
-    x[:, :, :4] += torch.randn((64, 8, 4, 32), generator=torch.Generator().manual_seed(0))
-    running = torch.zeros(8), torch.ones(8)
-    BatchNorm(None, None, running, None, 1.0, 1e-5, uses_batch=True)(x, ForwardBackwardState([]))
-    variance, mean = torch.var_mean(x.double(), (0, 2, 3))
-    torch.testing.assert_close(running, (mean.float(), variance.float()), rtol=2e-6, atol=0)
-
-
 @pytest.mark.parametrize("name", [*CHAINS, "Residual", "Viewing", "Reusing"])
 def test_evaluation_reads_the_current_model_and_changes_nothing(name):
     module = build(name).eval()
-    forward = choose_evaluation_forward_fn(module, "convolution" if name in CHAINS else "tuned_sequential", SHAPE)
+    forward = choose_evaluation_forward_fn(module, "tuned_sequential", SHAPE)
     assert forward is not module
     assert name in CHAINS or fold_module(module, SHAPE) is not module
     for _ in range(2):
@@ -96,8 +58,6 @@ def test_evaluation_reads_the_current_model_and_changes_nothing(name):
 
 
 def test_evaluation_folds_the_normalizations_that_follow_a_convolution():
-    chain = trace_module_into_layer_sequence(build("Normalized").eval(), SHAPE, evaluation=True)
-    assert len(chain.folded) == 2
     assert len(fold_module(build("Reusing").eval(), SHAPE).__self__.norms) == 2
 
 
@@ -110,7 +70,7 @@ def test_clients_train_as_with_the_sequential_kernel(name, buffers):
     # Two clients end with a batch of one example.
     model, data, work = load_model(name, buffers=buffers), ragged(SHAPE, COUNTS), replace(WORK, momentum=0.9)
     trainers = [Trainer(model, one, data, 7) for one in (work, replace(work, lane=1))]
-    assert [trainer.kernel_choice.kernel for trainer in trainers] == ["convolution", "sequential"]
+    assert [trainer.kernel_choice.kernel for trainer in trainers] == ["tuned_sequential", "sequential"]
     tuned, plain = (trainer.kernel.train(trainer.create_initial_model(), CLIENTS, 2) for trainer in trainers)
     np.testing.assert_allclose(tuned.deltas, plain.deltas, rtol=0, atol=1e-5 * np.abs(plain.deltas).max())
     np.testing.assert_allclose(tuned.buffers, plain.buffers, rtol=1e-5, atol=1e-6)
@@ -131,7 +91,8 @@ def test_tracing_rejects_a_norm_that_counts_in_its_own_code():
             self.mean.add_(1)
             return super().forward(x)
 
-    assert trace_module_into_layer_sequence(Counting(4), SHAPE) is None
+    with pytest.raises(UnsupportedError):
+        trace_table(Counting(4), SHAPE)
 
 
 def test_tracing_follows_len_only_into_a_reshape():
@@ -139,7 +100,8 @@ def test_tracing_follows_len_only_into_a_reshape():
         def forward(self, x):
             return super().forward(x) / len(x)
 
-    assert trace_module_into_layer_sequence(Scaling(4), SHAPE) is None
+    with pytest.raises(UnsupportedError):
+        trace_table(Scaling(4), SHAPE)
     assert "len" not in {*globals(), *vars(conv_nets)}
 
 
@@ -150,4 +112,5 @@ def test_tracing_rejects_a_mean_over_the_examples(axes):
             return super().forward(x).mean(axes).flatten(1)
 
     # The trial batch has as many examples as the result has rows.
-    assert trace_module_into_layer_sequence(Averaging(2, 3, 3), SHAPE) is None
+    with pytest.raises(UnsupportedError):
+        trace_table(Averaging(2, 3, 3), SHAPE)

@@ -65,9 +65,7 @@ def test_batched_round_equals_sequential_round(model: str, options: dict[str, fl
     for lane in (1, 3):
         work = {**source["client"], **options, "lane": lane}
         run = fedsim.run(source | {"client": work}, out=tmp_path / str(lane))
-        assert run.summary["engine"]["training"].startswith(
-            "sequential" if lane == 1 else ("stack", "vmap", "convolution")
-        )
+        assert run.summary["engine"]["training"].startswith("sequential" if lane == 1 else ("stack", "vmap"))
     alone, together = params(tmp_path / "1"), params(tmp_path / "3")
     assert np.linalg.norm(together - alone) <= 1e-5 * np.linalg.norm(alone)
     assert not np.array_equal(together, np.zeros_like(together))

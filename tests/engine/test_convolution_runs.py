@@ -60,9 +60,8 @@ def test_two_hosts_equal_serial(case, base, two_hosts, tmp_path):
     serial = fedsim.run(base | CASES[case], out=tmp_path / "serial")
     hosted = fedsim.run(base | CASES[case] | {"engine": two_hosts}, out=tmp_path / "hosted")
     assert read_result(hosted) == read_result(serial)
-    kernel = "tuned_sequential" if case == "residual" else "convolution"
-    assert read_kernel(serial) == read_kernel(hosted) == kernel
-    assert hosted.summary["engine"]["training"].startswith(kernel)
+    assert read_kernel(serial) == read_kernel(hosted) == "tuned_sequential"
+    assert hosted.summary["engine"]["training"].startswith("tuned_sequential")
 
 
 @pytest.mark.slow

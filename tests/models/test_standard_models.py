@@ -9,8 +9,6 @@ import yaml
 
 import fedsim
 from fedsim.cli.scenario.new import Template, new
-from fedsim.clients.kernels.convnets.conv_layers import ForwardBackwardState
-from fedsim.clients.kernels.convnets.convnet_tracing import trace_module_into_layer_sequence
 from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment.build_from_scenario import build_experiment
@@ -49,26 +47,13 @@ def scenario(tmp_path, model, side=8):
     }
 
 
-def differentiate_chain(module, x, y):
-    state = ForwardBackwardState([weight.detach() for weight in module.parameters()])
-    logits, passes = trace_module_into_layer_sequence(module, x.shape[1:]).forward(x, state)
-    (error,) = torch.autograd.grad(torch.nn.functional.cross_entropy(logits.requires_grad_(), y), logits)
-    for backward in reversed(passes):
-        error = backward(error)
-    for index, weight in enumerate(module.parameters()):
-        weight.grad = state.gradients[index]
-
-
 def train_one_round(start, x, y, weights, speedups):
-    """Return the weighted mean of two clients' models after one step of SGD. Without `speedups`, use a chain."""
+    """Return the weighted mean of two clients' models after one step of SGD."""
     mean = {}
     for rows, weight in zip((slice(6), slice(6, 10)), weights, strict=True):
         module = copy.deepcopy(start).train()
-        if speedups is None:
-            differentiate_chain(module, x[rows], y[rows])
-        else:
-            with speedups.winograd_context():
-                torch.nn.functional.cross_entropy(module(speedups.convert_memory_format(x[rows])), y[rows]).backward()
+        with speedups.winograd_context():
+            torch.nn.functional.cross_entropy(module(speedups.convert_memory_format(x[rows])), y[rows]).backward()
         torch.optim.SGD(module.parameters(), lr=0.01).step()
         for key, tensor in module.state_dict().items():
             mean[key] = mean.get(key, 0) + weight * tensor.numpy()
@@ -90,12 +75,12 @@ def test_a_round_equals_a_plain_loop(name, norm, tmp_path):
     start, file = experiment.trainer.create_module(), np.load(tmp_path / "data.npz")
     x, y = torch.tensor(file["x"]), torch.tensor(file["y"])
     weights, choice = experiment.population.weights, experiment.trainer.kernel_choice
-    assert norm == "group" or choice.kernel == ("convolution" if name == "vgg11" else "tuned_sequential")
+    assert norm == "group" or choice.kernel == "tuned_sequential"
     saved = dict(np.load(fedsim.run(keys, out=tmp_path / "run").folder / "params.npz"))
     before = {key: tensor.numpy() for key, tensor in start.state_dict().items()}
 
     # With the same convolution algorithms, only the rounding of the deltas and of their mean differs.
-    expected = train_one_round(start, x, y, weights, None if choice.chain else choice.tuning or NO_SPEEDUPS)
+    expected = train_one_round(start, x, y, weights, choice.tuning or NO_SPEEDUPS)
     assert set(saved) == set(expected)
     for key, value in expected.items():
         rounding = 2 * np.finfo(np.float32).eps * max(np.abs(value).max(), np.abs(before[key]).max())

@@ -287,7 +287,7 @@ def test_steps_and_the_test_loss_are_those_of_a_plain_loop(name, seed):
         (mlp, {"lane": 1}, "sequential"),
         (mlp, {"kernel": "native"}, "native"),
         (log_probabilities, {"kernel": "torch", "lane": 2}, "vmap"),
-        (convnet, {"kernel": "torch"}, "convolution"),
+        (convnet, {"kernel": "torch"}, "tuned_sequential"),
     ],
 )
 def test_a_batch_that_takes_several_passes_has_one_weighted_mean(model, client, kernel):

@@ -1,4 +1,4 @@
-"""Evaluate a network that is not a chain with each batch normalization folded into the convolution before it."""
+"""Evaluate a network with each batch normalization folded into the convolution before it."""
 
 from __future__ import annotations
 

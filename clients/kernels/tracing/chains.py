@@ -12,7 +12,6 @@ from torch.nn import functional
 from fedsim.clients.kernels.tracing.table import Idiom, Shape, Table, UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.models.modules.building import list_trainable_parameters
-from fedsim.models.modules.pooling import store_channels_last
 
 _COMMON: set[object] = {
     *(nn.Linear, nn.Identity, nn.ReLU, functional.relu, torch.relu, "relu"),
@@ -26,20 +25,6 @@ _ACTIVATIONS = (
 _NOT_IN_DENSE = torch.relu_, "relu_", "contiguous", "float", operator.mul, operator.imul
 STACK = _COMMON | {*_NOT_IN_DENSE, operator.getitem, len, Idiom.DICT_OUTPUT}
 DENSE = _COMMON | {*_ACTIVATIONS, nn.LayerNorm}
-CONVOLUTION = _COMMON | {
-    *_ACTIVATIONS,
-    *_NOT_IN_DENSE,
-    *(nn.Conv2d, nn.Unflatten, "unsqueeze", store_channels_last, Idiom.SIZE_ARITHMETIC),
-    *(nn.SELU, nn.Mish, nn.Softplus, nn.ReLU6, nn.Hardswish),
-    *(functional.selu, functional.mish, functional.softplus, functional.relu6, functional.hardswish),
-    *(operator.add, operator.iadd, operator.sub, operator.isub, operator.truediv, operator.itruediv),
-    *(nn.MaxPool2d, functional.max_pool2d, torch.max_pool2d, nn.AvgPool2d, functional.avg_pool2d),
-    *(nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, functional.adaptive_avg_pool2d, functional.adaptive_max_pool2d),
-    *(nn.Softmax, functional.softmax, torch.softmax, "softmax"),
-    *(nn.Dropout, functional.dropout, nn.Dropout2d, functional.dropout2d),
-    *(nn.BatchNorm1d, nn.BatchNorm2d, functional.batch_norm, functional.conv2d, functional.linear),
-    *(torch.mean, "mean", Idiom.ATTRIBUTE, Idiom.LEN),
-}
 
 
 def trace_chain(module: nn.Module, input_shape: Shape, spellings: Set[object]) -> Table:

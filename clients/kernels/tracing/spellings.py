@@ -193,7 +193,7 @@ def _read_arithmetic(call: Call, x: Tensor, y: Tensor) -> Operations:
         return None
     (other,) = call.args
     if not isinstance(other, Tensor):
-        return [ops.Other(call, elementwise=True)]
+        return [ops.Other(call)]
     if call.spelling in SUMS:
         return [ops.Add()] if other.shape == x.shape else None
     return [ops.ScaleChannels()] if other.shape == (*x.shape[:2], *[1] * (x.ndim - 2)) else None

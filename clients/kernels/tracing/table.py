@@ -204,7 +204,6 @@ class Other:
     """A known function of each example, without parameters or state, that only autograd differentiates."""
 
     function: Callable[[Tensor], Tensor]
-    elementwise: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -26,7 +26,7 @@ ROUND_OVERHEAD_S = 0.001
 """The approximate time to send one round's messages to and from the worker processes, in seconds."""
 BATCHED_STEP_OVERHEAD_S = 15e-6
 """The approximate overhead in seconds of one client's local step, when clients train in one batched operation."""
-UNBATCHED_STEP_OVERHEAD_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "custom": 4e-4}
+UNBATCHED_STEP_OVERHEAD_S = {"sequential": 2e-4, "tuned_sequential": 2e-4, "custom": 4e-4}
 """The overhead in seconds of one local step, for the kernels that train one client at a time."""
 CLIENT_APP_OVERHEAD_S = 0.05
 """The minimum seconds that a Flower ClientApp takes per client and round, because it loads its own data."""

@@ -49,7 +49,6 @@ _KERNELS = {
     "native": "fedsim's C library",
     "sequential": "a plain PyTorch loop",
     "tuned_sequential": "a PyTorch loop with faster convolutions",
-    "convolution": "PyTorch's convolutions",
     "stack": "batched matrix products",
     "dense": "batched matrix products",
     "vmap": "PyTorch's vmap",
