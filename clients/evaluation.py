@@ -30,7 +30,7 @@ from fedsim.clients.evaluation_batch_size import (
     mixes_examples,
 )
 from fedsim.clients.feature_cache import CachedForward, find_cacheable_backbone
-from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
+from fedsim.clients.kernels.convnets.tuned_sequential import choose_evaluation_forward_fn
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.kernels.factory import TRIAL_EXAMPLES
 from fedsim.clients.kernels.kernel_selection import has_convolutions

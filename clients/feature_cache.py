@@ -14,7 +14,7 @@ from hashlib import sha256
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
+from fedsim.clients.kernels.convnets.tuned_sequential import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.models import Model
 from fedsim.models.lora import find_lora
 from fedsim.models.modules.frozen_backbone import Forward, FrozenBackbone, Part, find_frozen_backbone

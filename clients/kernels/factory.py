@@ -15,7 +15,7 @@ import torch
 from fedsim.clients.custom.kernel import UserTrainingCodeKernel
 from fedsim.clients.kernels import Kernel
 from fedsim.clients.kernels.cached_features import CachedFeaturesKernel, ClientFeatures, find_client_features
-from fedsim.clients.kernels.convnets.convolution import OptimizedConvSequentialKernel
+from fedsim.clients.kernels.convnets.tuned_sequential import OptimizedConvSequentialKernel
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import create_example_source
 from fedsim.clients.kernels.fast_dropout import gains_from_fast_dropout

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients.kernels.base import Float64Sums
-from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups, find_convolution_speedups
+from fedsim.clients.kernels.convnets.tuned_sequential import ConvolutionSpeedups, find_convolution_speedups
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult
 from fedsim.clients.kernels.lanes.stateful_layers import LaneLayers
 from fedsim.clients.kernels.native.plan import NativePlan

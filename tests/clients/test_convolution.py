@@ -16,7 +16,7 @@ from torch.nn import functional
 from fedsim.api import read
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels import sequential
-from fedsim.clients.kernels.convnets import convolution, winograd
+from fedsim.clients.kernels.convnets import tuned_sequential, winograd
 from fedsim.clients.kernels.convnets.channels_last import to_channels_last
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
@@ -133,7 +133,7 @@ def test_a_result_does_not_depend_on_the_clients_before_it():
 def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
     model = load_model(name, **options)
     trainer = compare(model, "sequential" if tuning is None else "tuned_sequential", replace(WORK, local_steps=1))
-    assert trainer.kernel_choice.tuning == (tuning and convolution.ConvolutionSpeedups(*tuning))
+    assert trainer.kernel_choice.tuning == (tuning and tuned_sequential.ConvolutionSpeedups(*tuning))
     compare_evaluation(model, trainer, ragged(SHAPE, COUNTS))
 
 
@@ -165,7 +165,7 @@ def test_tracing_rejects_a_module_with_a_hidden_side_effect(effect):
 def test_layers_that_crash_pytorch_avoid_channels_last(channels, side, stride, dilation, safe):
     module = nn.Sequential(nn.Conv2d(channels, 3, side, stride, dilation=dilation), nn.Flatten())
     shape = channels, 8, 8
-    assert convolution.find_convolution_speedups(module, shape).channels_last == safe
+    assert tuned_sequential.find_convolution_speedups(module, shape).channels_last == safe
 
 
 @pytest.mark.parametrize("stride", [1, 2])
@@ -174,14 +174,14 @@ def test_functional_calls_that_crash_pytorch_avoid_channels_last(stride):
         def forward(self, x):
             return nn.functional.conv2d(x, self.weight, stride=stride).flatten(1)
 
-    assert convolution.find_convolution_speedups(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
+    assert tuned_sequential.find_convolution_speedups(Shortcut(4, 3, 1), (4, 8, 8)).channels_last == (stride == 1)
 
 
 @pytest.mark.full
 def test_resnet_agrees_with_the_sequential_kernel():
     data = ragged((3, 16, 16), COUNTS)
     trainer = compare(ResNet18(), "tuned_sequential", replace(WORK, local_steps=1), data)
-    assert trainer.kernel_choice.tuning == convolution.ConvolutionSpeedups(channels_last=False, winograd=True)
+    assert trainer.kernel_choice.tuning == tuned_sequential.ConvolutionSpeedups(channels_last=False, winograd=True)
     compare_evaluation(ResNet18(), trainer, data)
 
 

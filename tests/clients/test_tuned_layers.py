@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from fedsim.clients.kernels.convnets.convolution import choose_evaluation_forward_fn
 from fedsim.clients.kernels.convnets.folded_module import fold_module
+from fedsim.clients.kernels.convnets.tuned_sequential import choose_evaluation_forward_fn
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.clients.training import Trainer

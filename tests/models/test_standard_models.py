@@ -9,7 +9,7 @@ import yaml
 
 import fedsim
 from fedsim.cli.scenario.new import Template, new
-from fedsim.clients.kernels.convnets.convolution import ConvolutionSpeedups
+from fedsim.clients.kernels.convnets.tuned_sequential import ConvolutionSpeedups
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment.build_from_scenario import build_experiment
 from fedsim.models import get_catalog
