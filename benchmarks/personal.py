@@ -52,7 +52,7 @@ def time_fedsim(workload: Workload, data: Path, rounds: int, method: str) -> flo
 
     scenario = read(create_scenario(workload, data, rounds + WARM_UP + 1, method), {})
     run = execute_run(scenario, out=data.with_name("run"), overwrite=True, on_phase=note)
-    assert run.summary["engine"]["training"].startswith(("native", "stack")), "linear layers use a fast kernel"
+    assert run.summary["engine"]["training"].startswith(("native", "dense")), "linear layers use a fast kernel"
     return rounds * workload.cohort / (starts[-1] - starts[WARM_UP])
 
 

@@ -34,6 +34,7 @@ from fedsim.clients.kernels.convnets.tuned_sequential import choose_evaluation_f
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, copy_to_tensor
 from fedsim.clients.kernels.factory import TRIAL_EXAMPLES
 from fedsim.clients.kernels.kernel_selection import has_convolutions
+from fedsim.clients.kernels.lanes.dense_tracing import predicts_as_plain_mlp
 from fedsim.clients.kernels.native.evaluation import NativeForward
 from fedsim.clients.kernels.native.examples import Batch, Dataset
 from fedsim.clients.kernels.native.selection import is_small
@@ -41,7 +42,7 @@ from fedsim.clients.kernels.text.parts import TextParts
 from fedsim.clients.kernels.text.token_scores import TokenScorer
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import get_known_table
-from fedsim.clients.personal.stacked_prediction import compute_stacked_logits, predicts_as_plain_mlp
+from fedsim.clients.personal.stacked_prediction import compute_stacked_logits
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
@@ -481,9 +482,9 @@ class Evaluator:
         if not self._counts_hits or self._module_buffers:
             return False
         is_native = self._kernel == "native" and is_small(self._module)
-        if not is_native and self._kernel != "stack":
+        if not is_native and self._kernel != "dense":
             return False
-        is_known = self._config.training_kernel_name == "stack" and not self._config.is_custom_module
+        is_known = self._config.training_kernel_name == "dense" and not self._config.is_custom_module
         return is_known or predicts_as_plain_mlp(self._module, self._read_trial_batch())
 
     def _read_trial_batch(self) -> Tensor:

@@ -10,13 +10,14 @@ training the clients one at a time only under these conditions:
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
 from fedsim.clients.gpu import warn_if_bfloat16_is_emulated
 from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
+from fedsim.clients.kernels.lanes.dense_tracing import trace_dense_network
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.reproducible_numerics import without_tf32
 from fedsim.core import ScenarioError
@@ -40,8 +41,6 @@ from fedsim.plugins.randomness import UnseededError, rejecting_unseeded_generato
 from fedsim.plugins.variable_change_detection import find_changed_variable_names
 from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
-from fedsim.task.loss_detection import is_cross_entropy
-from fedsim.task.losses.cross_entropy import CrossEntropy
 
 _TRIAL_SEED = 1
 _GRADIENT_TOLERANCE = 1e-3
@@ -58,16 +57,14 @@ class CustomModelCheckResult:
     reason : why no faster one can be used.
     running_stats_layers : the normalization layers that must use their running statistics for a batch of one example.
     unused_parameters : the indices of the trainable parameters that get no gradient. Only the `vmap` kernel needs them.
-    stack_loss : the loss that the `stack` kernel applies to the last linear layer, if it is not the task's own.
     is_stateful : whether only changing buffers or random draws rule out the batched kernels.
-    dense_stepper : the hand-written step that can replace `vmap` on a CPU, if there is one.
+    dense_stepper : the step of the `dense` kernel.
     """
 
     kernel: str
     reason: str = ""
     running_stats_layers: tuple[nn.Module, ...] = ()
     unused_parameters: frozenset[int] = frozenset()
-    stack_loss: Loss | None = None
     is_stateful: bool = False
     dense_stepper: DenseStepper | None = None
 
@@ -84,8 +81,6 @@ def check_custom_model(
     ScenarioError : the module fails on the examples, returns the wrong shape, seeds the global random generator, or
         keeps state outside its parameters and buffers.
     """
-    from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp, trace_dense_network
-
     buffers = ModuleBuffers(module, config.buffer_mode)
     before = buffers.read()
     model_name = format_model_name(config, module)
@@ -137,16 +132,9 @@ def check_custom_model(
         if loss.couples_examples:
             return CustomModelCheckResult("sequential", "its loss couples the examples of a batch")
         add_noise_to_weights(list_trainable_parameters(module))
-        if loss.has_analytic_gradient and is_plain_mlp(module, x):
-            return CustomModelCheckResult("stack")
-        for log_softmax in (False, True):
-            is_mlp = is_plain_mlp(module, x, log_softmax=log_softmax)
-            if is_mlp and is_cross_entropy(loss, module(x.clone()), y, of_log_softmax=log_softmax):
-                return CustomModelCheckResult("stack", stack_loss=CrossEntropy())
-        result = _check_vmap_gradients(module, x, y, loss)
-        if result.kernel != "vmap" or result.unused_parameters or x.is_cuda:
-            return result
-        return replace(result, dense_stepper=trace_dense_network(module, loss, x, y))
+        if stepper := trace_dense_network(module, loss, x, y):
+            return CustomModelCheckResult("dense", dense_stepper=stepper)
+        return _check_vmap_gradients(module, x, y, loss)
 
 
 def summarize_error(error: Exception) -> str:

@@ -20,8 +20,8 @@ from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, ch
 from fedsim.clients.kernels.data_loading import create_example_source
 from fedsim.clients.kernels.fast_dropout import gains_from_fast_dropout
 from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_kernel, tune_convolutions
+from fedsim.clients.kernels.lanes.dense_layers import build_mlp_stepper
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
-from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.kernels.native import library, selection
 from fedsim.clients.kernels.native.kernel import NativeKernel
@@ -225,10 +225,8 @@ class KernelFactory:
             if self.features is None:
                 return whole
             return CachedFeaturesKernel(self.features, whole, self.loss, *common, **options)
-        if choice.kernel == "dense" and check.dense_stepper is not None:
-            return LaneKernel(check.dense_stepper, *common, runner)
-        if choice.kernel == "stack":
-            return LaneKernel(MlpTrainingStepper(self.layout, check.stack_loss or self.loss), *common, runner)
+        if choice.kernel == "dense":
+            return LaneKernel(check.dense_stepper or build_mlp_stepper(self.layout, self.loss), *common, runner)
         stepper = VmapTrainingStepper(
             module.to(self.device), self.loss, check.unused_parameters, choice.min_batched_clients
         )

@@ -108,8 +108,8 @@ def choose_kernel(
     `client.lane_bytes`. For a custom model or loss, pass the result of testing it on a few examples as `module_check`.
     """
     # Quadratic problems always use the `quadratic` kernel. `lane: 1`, bfloat16, gradient accumulation and gradient
-    # checkpointing select `sequential`. Linear layers with ReLU use `stack` if the loss has a hand-written derivative.
-    # Other models use `vmap`, unless `dense` or a plain loop is faster. `module_check` says what suits a custom model.
+    # checkpointing select `sequential`. Multilayer perceptrons use `dense` if the loss has a hand-written derivative.
+    # Other models use `vmap`, unless a plain loop is faster. `module_check` says what suits a custom model.
     # Convolutional models on a CPU train one client at a time.
     device_type = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[device_type]
@@ -127,9 +127,7 @@ def choose_kernel(
         return KernelChoice("sequential", 1, module_check.reason)
     name = config.training_kernel_name if module_check is None else module_check.kernel
     note = ""
-    if module_check is not None and module_check.stack_loss is not None:
-        loss = module_check.stack_loss
-    if name == "stack" and not loss.has_analytic_gradient:
+    if name == "dense" and module_check is None and not loss.has_analytic_gradient:
         name = "vmap"
         note = f"; uses vmap because the loss {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
@@ -142,11 +140,7 @@ def choose_kernel(
         count_clients_fitting_in_memory(budget, client_bytes),
         f"each client needs {client_bytes} bytes, and client.lane_bytes is {budget}{note}",
     )
-    if name != "vmap":
-        return choice
-    if module_check is not None and module_check.dense_stepper is not None:
-        return replace(choice, kernel="dense")
-    return _limit_vmap(choice, module, device_type, client_bytes)
+    return _limit_vmap(choice, module, device_type, client_bytes) if name == "vmap" else choice
 
 
 def _limit_vmap(choice: KernelChoice, module: nn.Module, device_type: str, client_bytes: int) -> KernelChoice:

@@ -6,16 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedsim.clients.kernels.data_loading import as_readonly_tensor
-from fedsim.clients.kernels.lanes.dense_tracing import is_plain_mlp
 from fedsim.core.contracts import Ids
-
-
-def predicts_as_plain_mlp(module: nn.Module, x: Tensor) -> bool:
-    """Return whether a module, in its current mode, ranks the classes as linear layers with ReLU between them do."""
-    return is_plain_mlp(module, x) or is_plain_mlp(module, x, log_softmax=True)
 
 
 def compute_stacked_logits(stacks: Sequence[Tensor], x: Tensor, rows: Ids, sizes: Ids) -> Tensor:

@@ -46,8 +46,8 @@ class Model(ABC):
     name: str
     """The name of the model."""
 
-    training_kernel_name: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]] = "vmap"
-    """The implementation of batched local training (the kernel) that suits the model: `stack` for linear layers with
+    training_kernel_name: ClassVar[Literal["dense", "vmap", "quadratic", "sequential"]] = "vmap"
+    """The implementation of batched local training (the kernel) that suits the model: `dense` for linear layers with
     ReLU between them, `vmap` for any other module, and `quadratic` for the model `point`. With `sequential`, clients
     train one at a time, and fedsim does not try to batch them."""
     is_convolutional: ClassVar[bool] = False

@@ -17,7 +17,7 @@ class Linear(NeuralNetwork):
     """Multinomial logistic regression on the flattened example."""
 
     name: Literal["linear"] = "linear"
-    training_kernel_name: ClassVar[Literal["stack"]] = "stack"
+    training_kernel_name: ClassVar[Literal["dense"]] = "dense"
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build a single linear layer, which maps flattened examples to logits (batch, classes)."""

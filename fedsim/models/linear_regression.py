@@ -17,7 +17,7 @@ class LinearRegression(NeuralNetwork):
     """Linear regression on the flattened example, with one output for each component of the target."""
 
     name: Literal["linear-regression"] = "linear-regression"
-    training_kernel_name: ClassVar[Literal["stack"]] = "stack"
+    training_kernel_name: ClassVar[Literal["dense"]] = "dense"
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build a single linear layer, which maps flattened examples to predictions (batch, outputs)."""

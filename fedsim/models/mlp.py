@@ -20,7 +20,7 @@ class Mlp(NeuralNetwork):
     name: Literal["mlp"] = "mlp"
     hidden: tuple[LayerWidth, ...] = (64,)
     """The number of units in each hidden layer, from first to last."""
-    training_kernel_name: ClassVar[Literal["stack"]] = "stack"
+    training_kernel_name: ClassVar[Literal["dense"]] = "dense"
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Build the multilayer perceptron, which maps a batch of examples to logits (batch, classes)."""

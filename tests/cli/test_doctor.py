@@ -84,7 +84,7 @@ def test_a_crash_or_a_hang_becomes_a_result(monkeypatch):
     assert "0.1 s" in processes.attempt_in_process(partial(time.sleep, 600))
 
 
-def trained(value=0.0, loss=1.0, kernel="stack"):
+def trained(value=0.0, loss=1.0, kernel="dense"):
     return Trained(np.array([1, value], np.float32), loss, f"{kernel}, trains (for a reason)")
 
 

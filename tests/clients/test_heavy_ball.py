@@ -18,7 +18,7 @@ WORK = LocalTrainingConfig(kernel="torch", batch_size=4, lr=0.1, local_epochs=1)
 DROPOUT = Written(make=lambda f, c: nn.Sequential(nn.Linear(f, 96), nn.Dropout(), nn.Linear(96, c)))
 
 
-@pytest.mark.parametrize("model", [Mlp(hidden=(64, 7)), DROPOUT], ids=["stack", "sequential"])
+@pytest.mark.parametrize("model", [Mlp(hidden=(64, 7)), DROPOUT], ids=["dense", "sequential"])
 @pytest.mark.parametrize(
     "options", [{"momentum": 0.9}, {"weight_decay": 0.1}, {"momentum": 0.9, "weight_decay": 0.1}], ids=str
 )

@@ -10,8 +10,10 @@ from torch import nn
 from torch.nn import functional
 
 from fedsim.clients.kernels.kernel_selection import MIN_CPU_VMAP_CLIENTS
+from fedsim.clients.kernels.lanes.batching import can_join_lanes
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
+from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.task.losses.cross_entropy import CrossEntropy
 from fedsim.task.plugin import CustomLoss
 from tests.clients.fakes import collect, ragged
@@ -58,7 +60,7 @@ def assert_equals_plain_loop(model, loss=None):
         (mlp(activation=nn.Softsign, hidden=12_000), {}, "sequential"),
         (Written(make=Recurrent), {}, "sequential"),
         (Written(make=Recurrent), {"lane": 3}, "vmap"),
-        (mlp(nn.LogSoftmax(1)), {}, "stack"),
+        (mlp(nn.LogSoftmax(1)), {}, "dense"),
         (mlp(activation=nn.Tanh), {}, "dense"),
     ],
     ids=["small", "lane of one", "large", "lstm", "explicit lane", "log_softmax", "tanh"],
@@ -83,9 +85,9 @@ def test_vmap_runs_only_in_steps_with_enough_clients():
 @pytest.mark.parametrize(
     ("last", "loss", "kernel"),
     [
-        ([nn.LogSoftmax(1)], CrossEntropy(), "stack"),
-        ([nn.LogSoftmax(-1)], custom(nn.NLLLoss(reduction="none")), "stack"),
-        ([], custom(lambda output, y: functional.cross_entropy(output, y, reduction="none")), "stack"),
+        ([nn.LogSoftmax(1)], CrossEntropy(), "dense"),
+        ([nn.LogSoftmax(-1)], custom(nn.NLLLoss(reduction="none")), "dense"),
+        ([], custom(lambda output, y: functional.cross_entropy(output, y, reduction="none")), "dense"),
         ([], custom(nn.NLLLoss(reduction="none")), "vmap"),
         ([nn.Softmax(1)], CrossEntropy(), "vmap"),
         ([nn.LogSoftmax(0)], CrossEntropy(), "sequential"),
@@ -94,7 +96,7 @@ def test_vmap_runs_only_in_steps_with_enough_clients():
         ([], custom(lambda output, y: functional.cross_entropy(output, y, reduction="none").clamp(max=9)), "vmap"),
     ],
 )
-def test_an_mlp_uses_stack_only_if_its_loss_is_the_cross_entropy_of_its_logits(last, loss, kernel):
+def test_an_mlp_uses_dense_only_if_its_loss_is_the_cross_entropy_of_its_logits(last, loss, kernel):
     assert build(mlp(*last), loss).kernel_choice.kernel == kernel
     assert_equals_plain_loop(mlp(*last), loss)
 
@@ -133,3 +135,21 @@ def with_all_layers(features, classes):
 def test_the_dense_kernel_takes_only_sequences_of_its_layers(make, kernel):
     assert build(Written(make=make)).kernel_choice.kernel == kernel
     assert_equals_plain_loop(Written(make=make))
+
+
+@pytest.mark.parametrize("has_shift", [False, True])
+def test_plain_sgd_changes_each_layer_only_after_its_backward_pass(has_shift):
+    model = Written(make=with_all_layers)
+    dense, plain = (build(model, lane=lane, momentum=0.0, weight_decay=0.0) for lane in (7, 1))
+    assert dense.kernel_choice.kernel == "dense"
+    shift = np.random.default_rng(0).normal(size=(len(EVERYONE), dense.layout.size)).astype(np.float32)
+    adjustments = TrainingAdjustments(shift=shift, decay=0.3) if has_shift else TrainingAdjustments()
+    found, expected = (
+        one.kernel.train(one.create_initial_model(), EVERYONE, 1, None, adjustments).deltas for one in (dense, plain)
+    )
+    np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize(("activation", "is_joined"), [(nn.ReLU, True), (nn.Sigmoid, False)])
+def test_lanes_are_joined_only_if_the_activation_rounds_alike_in_any_position(activation, is_joined):
+    assert can_join_lanes(build(mlp(activation=activation)).kernel) == is_joined

@@ -42,7 +42,7 @@ EVERYONE = np.arange(len(COUNTS))
 AMOUNTS: dict[str, Any] = {"epochs": {"local_epochs": 2}, "steps": {"local_steps": 4}}
 KERNELS: dict[str, tuple[Model, int]] = {
     "sequential": (Linear(), 1),
-    "stack": (Linear(), 7),
+    "dense": (Linear(), 7),
     "vmap": (Cnn(channels=(3,), dense=()), 7),
 }
 

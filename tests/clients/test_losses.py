@@ -68,7 +68,7 @@ def trained(name: str, model: Model, lane: int, **options: Any) -> Any:
 def test_batched_training_equals_sequential_training(name: str, model: str, options: dict[str, Any]) -> None:
     lane, alone = (trained(name, MODELS[model], count, **options) for count in (5, 1))
     by_hand = model != "cnn" and TASKS[name][0].has_analytic_gradient
-    assert (lane.kernel_choice.kernel, alone.kernel_choice.kernel) == ("stack" if by_hand else "vmap", "sequential")
+    assert (lane.kernel_choice.kernel, alone.kernel_choice.kernel) == ("dense" if by_hand else "vmap", "sequential")
     assert_close(collect(lane, EVERYONE), collect(alone, EVERYONE))
 
 

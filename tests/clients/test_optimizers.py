@@ -42,7 +42,7 @@ TORCH_OPTIMIZERS: dict[str, Any] = {
     "adagrad": torch.optim.Adagrad,
 }
 MODELS: dict[str, tuple[Model, tuple[int, ...], int]] = {
-    "stack": (Mlp(hidden=(5,)), (2, 3), 7),
+    "dense": (Mlp(hidden=(5,)), (2, 3), 7),
     "vmap": (Cnn(channels=(3,), dense=()), (2, 4, 4), 7),
     "sequential": (Linear(), (6,), 1),
 }
@@ -98,7 +98,7 @@ def test_the_sequential_kernel_equals_torch_optim_exactly(name: str, given: dict
 
 
 @pytest.mark.parametrize("clip", [pytest.param(None, marks=pytest.mark.full), 0.7])
-@pytest.mark.parametrize("kernel", full_except(["stack", "vmap"], "stack"))
+@pytest.mark.parametrize("kernel", full_except(["dense", "vmap"], "dense"))
 @pytest.mark.parametrize(("name", "given"), CASES, ids=str)
 @pytest.mark.slow
 def test_batched_training_equals_sequential_training(
@@ -137,7 +137,7 @@ def test_stored_optimizer_state_carries_over_to_the_next_round(name: str, kernel
     assert not np.allclose(first.deltas + fresh.deltas, at_once.deltas, rtol=1e-3)
 
 
-@pytest.mark.parametrize("kernel", ["stack", "sequential"])
+@pytest.mark.parametrize("kernel", ["dense", "sequential"])
 def test_clients_with_different_step_counts_train_together(kernel: str) -> None:
     model, shape, lane = MODELS[kernel]
     data = ragged(shape)

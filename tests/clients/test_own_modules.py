@@ -114,8 +114,8 @@ def pruned(features: int, classes: int) -> nn.Module:
     [
         (Written(make=Still), "vmap", "client.lane_bytes"),
         (Written(make=pruned), "sequential", "different gradients for one.weight"),
-        (Written(make=ByHand), "stack", "client.lane_bytes"),
-        (Layers(), "stack", "client.lane_bytes"),
+        (Written(make=ByHand), "dense", "client.lane_bytes"),
+        (Layers(), "dense", "client.lane_bytes"),
         (Layers(which="tanh"), "dense", "client.lane_bytes"),
         (Written(make=Relu6), "vmap", "client.lane_bytes"),
         (Written(make=Shared), "vmap", "client.lane_bytes"),
@@ -125,7 +125,7 @@ def pruned(features: int, classes: int) -> nn.Module:
         (Normalised(dropout=0.0, buffers="frozen"), "vmap", "client.lane_bytes"),
         (Layers(which="softmax-over-batch"), "sequential", "the examples of a batch affect each other"),
         (Written(make=Branching), "sequential", "torch.func.vmap"),
-        (Written(make=lambda f, c: nn.Sequential(nn.Flatten(), nn.Linear(f, c))), "stack", "client.lane_bytes"),
+        (Written(make=lambda f, c: nn.Sequential(nn.Flatten(), nn.Linear(f, c))), "dense", "client.lane_bytes"),
         (
             Written(
                 make=lambda f, c: nn.Sequential(
@@ -166,7 +166,7 @@ def test_batched_custom_modules_equal_sequential_training(model: CustomModel) ->
 def test_a_custom_mlp_equals_the_built_in_mlp_exactly(work: LocalTrainingConfig) -> None:
     own, shipped = trainer(Written(make=ByHand), work), trainer(Mlp(hidden=(64, 64)), work)
     start = own.create_initial_model()
-    assert own.kernel_choice.kernel == shipped.kernel_choice.kernel == "stack"
+    assert own.kernel_choice.kernel == shipped.kernel_choice.kernel == "dense"
     assert own.kernel_choice.lane_size == shipped.kernel_choice.lane_size
     for client in EVERYONE:
         one = np.array([client])

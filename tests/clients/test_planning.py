@@ -38,13 +38,13 @@ def chosen(
 @pytest.mark.parametrize(
     ("config", "shape", "device", "kernel", "lane"),
     [
-        (Linear(), (60,), "cpu", "stack", 866),
-        (Mlp(hidden=(200,)), (784,), "cpu", "stack", 6),
-        (Mlp(hidden=(1000, 1000)), (784,), "cpu", "stack", 1),
+        (Linear(), (60,), "cpu", "dense", 866),
+        (Mlp(hidden=(200,)), (784,), "cpu", "dense", 6),
+        (Mlp(hidden=(1000, 1000)), (784,), "cpu", "dense", 1),
         (Cnn(), (3, 32, 32), "cpu", "sequential", 1),
         (ResNet18(), (3, 32, 32), "cpu", "sequential", 1),
         (Point(init=(1.0,)), (1,), "cpu", "quadratic", MAX_LANE_SIZE),
-        (Linear(), (60,), "cuda", "stack", MAX_LANE_SIZE),
+        (Linear(), (60,), "cuda", "dense", MAX_LANE_SIZE),
         (Cnn(), (3, 32, 32), "cuda", "vmap", 405),
         (ResNet18(), (3, 32, 32), "cuda", "vmap", 23),
     ],
@@ -94,7 +94,7 @@ def test_the_lane_size_is_between_one_and_the_maximum() -> None:
 
 def test_the_choice_is_reported_in_one_line() -> None:
     text = Trainer(Linear(), LocalTrainingConfig(lane=3), ragged((6,)), seed=1).describe()
-    assert text.startswith("stack, ")
+    assert text.startswith("dense, ")
     assert all(part in text for part in ("3 clients", "cpu", "client.lane"))
 
 

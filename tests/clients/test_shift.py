@@ -22,7 +22,7 @@ from tests.clients.fakes import COUNTS, collect, ragged
 EVERYONE = np.arange(len(COUNTS))
 KERNELS: dict[str, tuple[Model, tuple[int, ...], int]] = {
     "sequential": (Linear(), (6,), 1),
-    "stack": (Mlp(hidden=(8, 5)), (6,), 7),
+    "dense": (Mlp(hidden=(8, 5)), (6,), 7),
     "vmap": (Cnn(channels=(3,), dense=()), (1, 6, 6), 7),
 }
 each_kernel = pytest.mark.parametrize("kernel", KERNELS)
@@ -114,4 +114,4 @@ MOMENTUM: dict[str, tuple[dict[str, Any], list[float]]] = {
 @pytest.mark.parametrize("form", MOMENTUM)
 def test_the_effective_step_size_includes_momentum(form: str) -> None:
     work, ways = MOMENTUM[form]
-    assert trainer("stack", lr=2.0, **work).compute_effective_step_size(1, np.array([0, 1, 3])).tolist() == ways
+    assert trainer("dense", lr=2.0, **work).compute_effective_step_size(1, np.array([0, 1, 3])).tolist() == ways

@@ -32,10 +32,10 @@ COUNTS = np.array([8, 12, 8, 10, 0, 8, 6])
 EVERYONE = np.arange(len(COUNTS))
 CNN = Cnn(channels=(3,), dense=(5,))
 KERNELS = {
-    "stack": (Mlp(hidden=(8,)), (6,), 7),
+    "dense": (Mlp(hidden=(8,)), (6,), 7),
     "sequential": (Mlp(hidden=(8,)), (6,), 1),
-    "convolution": (CNN, (1, 6, 6), 7),
-    "vmap": (Written(make=lambda *_: nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 4))), (6,), 7),
+    "convolution": (CNN, (1, 6, 6), "auto"),
+    "vmap": (Written(make=lambda *_: nn.Sequential(nn.Linear(6, 8), nn.Softsign(), nn.Linear(8, 4))), (6,), 7),
     "batch norm": (
         Written(make=lambda *_: nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 4))),
         (6,),
@@ -55,7 +55,9 @@ WORKS = {
 def build(kernel, **options):
     model, shape, lane = KERNELS[kernel]
     data = ragged(shape, COUNTS)
-    work = LocalTrainingConfig(**{"local_epochs": 1, "batch_size": 4, "lr": 0.05, "lane": lane} | options)
+    work = LocalTrainingConfig(
+        **{"local_epochs": 1, "batch_size": 4, "lr": 0.05, "lane": lane, "kernel": "torch"} | options
+    )
     return Trainer(model, work, data, seed=7), data
 
 
@@ -115,7 +117,7 @@ def test_decay_frozen_and_on_step_take_effect(kernel):
 
 
 def test_clients_are_batched_unless_a_hook_needs_a_single_one(monkeypatch):
-    trainer, _ = build("stack", local_epochs=None, local_steps=2)
+    trainer, _ = build("dense", local_epochs=None, local_steps=2)
     alone, compute = [], LaneHooks.compute_gradient
     monkeypatch.setattr(LaneHooks, "compute_gradient", lambda *both: alone.append(1) or compute(*both))
     batched = train(trainer, Moon(), Sam()).deltas
@@ -128,7 +130,7 @@ def test_clients_are_batched_unless_a_hook_needs_a_single_one(monkeypatch):
 @pytest.mark.parametrize("draw", [lambda: torch.rand(()), np.random.rand], ids=["torch", "numpy"])
 def test_global_generators_are_seeded_for_each_client_and_step(draw):
     hook = make_hook(adjust_gradient=lambda self, step, gradient: torch.zeros_like(gradient) + draw())
-    lane, loop = (train(build(kernel)[0], hook).deltas for kernel in ("stack", "sequential"))
+    lane, loop = (train(build(kernel)[0], hook).deltas for kernel in ("dense", "sequential"))
     np.testing.assert_allclose(lane, loop, atol=1e-7)
     assert len(set(lane[:, -1].round(5))) == len(COUNTS)
 
@@ -152,7 +154,7 @@ def test_memory_options_keep_the_result(options, tolerance):
     np.testing.assert_allclose(got, wanted, atol=tolerance)
 
 
-@pytest.mark.parametrize("kernel", ["stack", "sequential", "convolution"])
+@pytest.mark.parametrize("kernel", ["dense", "sequential", "convolution"])
 @pytest.mark.slow
 def test_dp_sgd_clips_each_example_of_its_own_batch(kernel):
     trainer, data = build(kernel, local_epochs=None, local_steps=6, batch_size=2)
@@ -210,8 +212,8 @@ def test_the_quadratic_kernel_keeps_its_noise_and_applies_a_mask_and_decay():
 
 
 def test_a_shared_vector_is_completed_with_the_private_head():
-    whole, data = build("stack")
-    trainer = create_trainer(KERNELS["stack"][0], whole.work, data, 7, method=FedPer())
+    whole, data = build("dense")
+    trainer = create_trainer(KERNELS["dense"][0], whole.work, data, 7, method=FedPer())
     size = trainer.layout.size
     mask = np.random.default_rng(1).random((len(COUNTS), size)) < 0.7
     padded = np.concatenate([mask[1], np.ones(whole.layout.size - size, bool)])
@@ -220,8 +222,8 @@ def test_a_shared_vector_is_completed_with_the_private_head():
 
 
 def test_a_personal_copy_trains_on_the_changed_batches_with_its_own_objective():
-    whole, data = build("stack")
-    trainer = create_trainer(KERNELS["stack"][0], whole.work, data, 7, method=Ditto())
+    whole, data = build("dense")
+    trainer = create_trainer(KERNELS["dense"][0], whole.work, data, 7, method=Ditto())
 
     def train_copy(*hooks):
         adjustments = with_hooks(trainer, *hooks)(EVERYONE)
@@ -248,7 +250,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("kernel", ["stack", "sequential"])
+@pytest.mark.parametrize("kernel", ["dense", "sequential"])
 def test_a_fault_names_the_hooks_line(kernel, fault, monkeypatch):
     name, method, kind = FAULTS[fault]
     with pytest.raises(kind) as caught:

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lanes import stacked_mlp as softmaxes
+from fedsim.clients.kernels.lanes import joined_loss as softmaxes
 from fedsim.clients.kernels.lanes.batching import Lane, LazyLaneTrainingResults, MultiLaneTrainer
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig

@@ -17,7 +17,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from fedsim.clients.batches import draw_batches
-from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper
+from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
 from fedsim.clients.kernels.lanes.vmap import VmapTrainingStepper
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig, ScenarioError
@@ -42,7 +42,7 @@ class Block(nn.Module):
         self.layer = nn.Linear(WIDTH, WIDTH)
 
     def forward(self, x: Tensor) -> Tensor:
-        return torch.tanh(self.layer(x))
+        return nn.functional.softsign(self.layer(x))
 
 
 class MaxNorm(Block):
@@ -206,7 +206,7 @@ def relu_layer() -> nn.Module:
 
 Construct = Callable[[], nn.Module]
 KERNELS: dict[Construct, str] = {
-    relu_layer: "stack",
+    relu_layer: "dense",
     **dict.fromkeys([Block, Tied, NoGrad, Unused, Summed, TwoNames, applied_twice, CausalMask, LargeIntegers], "vmap"),
     **dict.fromkeys([MaxNorm, Masked, Flattened, Transposed, HiddenView, Sometimes, NormedEmbedding], "sequential"),
     **dict.fromkeys([Checkpointed, GradientHook], "sequential"),
@@ -325,7 +325,7 @@ def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct)
     assert np.array_equal(together[-1], alone[0])
 
 
-@pytest.mark.parametrize(("stepper", "construct"), [(MlpTrainingStepper, relu_layer), (VmapTrainingStepper, Block)])
+@pytest.mark.parametrize(("stepper", "construct"), [(DenseStepper, relu_layer), (VmapTrainingStepper, Block)])
 @pytest.mark.parametrize("fault", ["wrong", "raises"])
 @pytest.mark.slow
 def test_a_faulty_kernel_is_replaced_before_training(

@@ -264,9 +264,7 @@ class Apply(nn.Module):
 def choose_kernel(family, middle, kernel="torch", hook=None):
     def make(_, classes):
         first = (nn.Conv2d(1, 2, 3), nn.Flatten()) if family == "tuned_sequential" else (nn.Flatten(), nn.Linear(16, 8))
-        module = nn.Sequential(
-            *first, Apply(middle), nn.Tanh() if family == "dense" else nn.ReLU(), nn.Linear(8, classes)
-        )
+        module = nn.Sequential(*first, Apply(middle), nn.Tanh(), nn.Linear(8, classes))
         if hook:
             module[-1].weight.register_hook(hook)
         return module
@@ -274,7 +272,7 @@ def choose_kernel(family, middle, kernel="torch", hook=None):
     return Trainer(Written(make=make), LocalTrainingConfig(kernel=kernel), ragged((1, 4, 4)), 0).kernel_choice.kernel
 
 
-@pytest.mark.parametrize("family", ["stack", "dense", "tuned_sequential"])
+@pytest.mark.parametrize("family", ["dense", "tuned_sequential"])
 @pytest.mark.slow
 def test_no_kernel_drops_a_backward_pass_that_is_idle_on_the_trial_batch(family):
     assert choose_kernel(family, lambda x: x) == family
@@ -282,16 +280,9 @@ def test_no_kernel_drops_a_backward_pass_that_is_idle_on_the_trial_batch(family)
     assert choose_kernel(family, lambda x: x, "auto", lambda g: g.clamp(-1e3, 1e3)).endswith("sequential")
 
 
-@pytest.mark.parametrize(
-    ("family", "middle", "kernel"),
-    [
-        ("stack", lambda x: x.contiguous() * 1.0, "stack"),
-        ("stack", lambda x: x.clone(), "vmap"),
-        ("dense", lambda x: x.contiguous(), "vmap"),
-    ],
-)
-def test_the_pytorch_kernels_take_only_the_spellings_of_their_release(family, middle, kernel):
-    assert choose_kernel(family, middle) == kernel
+@pytest.mark.parametrize(("middle", "kernel"), [(lambda x: x.contiguous() * 1.0, "dense"), (lambda x: x * 2, "vmap")])
+def test_the_dense_kernel_skips_only_operations_that_change_nothing(middle, kernel):
+    assert choose_kernel("dense", middle) == kernel
 
 
 def test_submodules_that_run_once_know_their_values():

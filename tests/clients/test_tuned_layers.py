@@ -63,7 +63,7 @@ def test_evaluation_folds_the_normalizations_that_follow_a_convolution():
 
 @pytest.mark.parametrize(
     ("name", "buffers"),
-    [("Normalized", "average"), ("Normalized", "frozen"), ("Functional", "local"), ("normalized_windows", "average")],
+    [("Normalized", "average"), ("Normalized", "frozen"), ("Normalized", "local"), ("normalized_windows", "average")],
 )
 @pytest.mark.slow
 def test_clients_train_as_with_the_sequential_kernel(name, buffers):

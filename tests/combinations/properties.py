@@ -128,7 +128,7 @@ def _depends_on_population(case, name):
 
 def check_batching_only_rounds(case, whole, generator):
     kernel = whole.summary["engine"]["training"]
-    is_batched = any(word in kernel for word in ("stack", "dense", "vmap"))
+    is_batched = any(word in kernel for word in ("dense", "vmap"))
     is_small = "native" in kernel and case.scenario["model"]["name"] in ("linear", "mlp")
     if case.has("sensitive") or not (is_batched or is_small):
         return

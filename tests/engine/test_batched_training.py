@@ -65,7 +65,7 @@ def test_batched_round_equals_sequential_round(model: str, options: dict[str, fl
     for lane in (1, 3):
         work = {**source["client"], **options, "lane": lane}
         run = fedsim.run(source | {"client": work}, out=tmp_path / str(lane))
-        assert run.summary["engine"]["training"].startswith("sequential" if lane == 1 else ("stack", "vmap"))
+        assert run.summary["engine"]["training"].startswith("sequential" if lane == 1 else ("dense", "vmap"))
     alone, together = params(tmp_path / "1"), params(tmp_path / "3")
     assert np.linalg.norm(together - alone) <= 1e-5 * np.linalg.norm(alone)
     assert not np.array_equal(together, np.zeros_like(together))
@@ -75,7 +75,7 @@ def test_kernel_is_named_in_log_and_summary(tmp_path: Path, caplog: pytest.LogCa
     with caplog.at_level(logging.INFO, "fedsim"):
         run = fedsim.run(scenario(tmp_path, "mlp"), out=tmp_path / "run")
     training = run.summary["engine"]["training"]
-    assert training.startswith("stack, ")
+    assert training.startswith("dense, ")
     assert f"training: {training}" in caplog.messages
 
 

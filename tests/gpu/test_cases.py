@@ -14,7 +14,13 @@ pytestmark = [pytest.mark.usefixtures("data_files"), pytest.mark.filterwarnings(
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GOSSIP = {"name": "gossip", "preset": "corrected", "topology": {"kind": "ring"}}
 GATE = {
-    *("kernel stack, epochs of unequal length", "kernel vmap", "kernel sequential", "kernel quadratic"),
+    *(
+        "kernel dense, epochs of unequal length",
+        "kernel dense, activations",
+        "kernel vmap",
+        "kernel sequential",
+        "kernel quadratic",
+    ),
     *("model lenet, lane auto", "model embedding-gru, lane auto", "model linear-regression, mse"),
     *("augmentation, lane auto", "scaffold, lane auto", "strategy fisher", "clip_update and server noise"),
     *("uplink topk", "buffered server, lanes of several versions", "evaluation per client", "gossip"),
@@ -32,9 +38,10 @@ def add(name, client=None, *, source=None, random=False, idle=False, **sections)
     CASES.append(pytest.param(source or scenario(client, **sections), random, idle, id=name, marks=marks))
 
 
-add("kernel stack")
-add("kernel stack, epochs of unequal length", {"local_steps": None, "local_epochs": 1, "batch_size": 64})
-add("kernel vmap", model=own("tanh"))
+add("kernel dense")
+add("kernel dense, epochs of unequal length", {"local_steps": None, "local_epochs": 1, "batch_size": 64})
+add("kernel dense, activations", model=own("activations"))
+add("kernel vmap", model=own("softsign"))
 add("kernel sequential", {"lane": 1})
 add(
     "kernel quadratic",

@@ -137,7 +137,7 @@ def multiply():
 pytest.raises(RuntimeError, multiply).match("C compiler")
 from tests.gpu.scenarios import NUMBERS, run, scenario
 
-assert "stack" in run(scenario(data=NUMBERS, task={"loss": "mse"}))["engine"]["training"]
+assert "dense" in run(scenario(data=NUMBERS, task={"loss": "mse"}))["engine"]["training"]
 pytest.raises(RuntimeError, multiply).match("C compiler")
 """
 

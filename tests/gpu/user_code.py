@@ -15,6 +15,15 @@ def tanh():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.Tanh(), nn.Linear(16, 10))
 
 
+def activations():
+    functions = nn.LayerNorm(16), nn.GELU(), nn.SiLU(), nn.ELU(), nn.LeakyReLU(), nn.ReLU(), nn.Tanh(), nn.Sigmoid()
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), *functions, nn.Linear(16, 10))
+
+
+def softsign():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 16), nn.Softsign(), nn.Linear(16, 10))
+
+
 def norm():
     return nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.ReLU(), nn.Flatten(), nn.Linear(144, 10))
 

@@ -177,4 +177,4 @@ def test_final_output_says_in_words_how_clients_trained(tmp_path):
     summary = fedsim.run(scenario, out=tmp_path / "run", client__lane=2, client__kernel="torch").summary
     text = render([replace(START, rounds=1), replace(ended(), summary=summary)])
     assert re.search(r"training +batched matrix products on cpu, for up to 2 clients", text)
-    assert re.search(r"kernel +stack .*client.lane", text)
+    assert re.search(r"kernel +dense .*client.lane", text)

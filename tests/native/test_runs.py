@@ -209,7 +209,7 @@ def test_the_rounding_of_a_deep_network_is_no_disagreement(run):
 
 def test_a_tiny_model_agrees_with_the_lanes_of_pytorch(run):
     ours, theirs = run("auto", model={"name": "linear"}), run("torch", model={"name": "linear"})
-    assert (read_kernel(ours), read_kernel(theirs)) == ("native", "stack")
+    assert (read_kernel(ours), read_kernel(theirs)) == ("native", "dense")
     assert_runs_agree(ours, theirs)
 
 

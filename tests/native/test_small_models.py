@@ -39,13 +39,13 @@ def create_trainer(data=None, **options):
         ({}, "native"),
         ({"strategy": "scaffold", "client": {"momentum": 0.9, "augment": ["flip"]}}, "native"),
         ({"personal": {"method": "ditto"}}, "native"),
-        ({"personal": {"method": "apfl"}}, "stack"),
-        ({"strategy": {"name": "fedavg", "correction": {"name": "fedhyper", "form": "cl"}}}, "stack"),
+        ({"personal": {"method": "apfl"}}, "dense"),
+        ({"strategy": {"name": "fedavg", "correction": {"name": "fedhyper", "form": "cl"}}}, "dense"),
         ({"participation": {"kind": "full", "select": {"how": "oort", "size": 2}}}, "native"),
-        ({"strategy": "fedsam"}, "stack"),
-        ({"client": {"optimizer": "adam"}}, "stack"),
-        ({"client": {"batch_size": 257}}, "stack"),
-        ({"client": {"lane_bytes": 10**6}}, "stack"),
+        ({"strategy": "fedsam"}, "dense"),
+        ({"client": {"optimizer": "adam"}}, "dense"),
+        ({"client": {"batch_size": 257}}, "dense"),
+        ({"client": {"lane_bytes": 10**6}}, "dense"),
     ],
 )
 def test_auto_takes_the_library_unless_a_step_needs_python(sections, kernel, scenario):
@@ -55,7 +55,7 @@ def test_auto_takes_the_library_unless_a_step_needs_python(sections, kernel, sce
 def test_a_run_that_began_on_pytorch_keeps_its_kernel(scenario):
     new = from_dict(scenario | SMALL)
     old = replace(new, client=replace(new.client, began_on_pytorch=True))
-    assert build_experiment(old).trainer.kernel_choice.kernel == "stack"
+    assert build_experiment(old).trainer.kernel_choice.kernel == "dense"
 
 
 @pytest.mark.parametrize("strategy", ["fedvarp", "scaffold"])

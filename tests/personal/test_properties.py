@@ -54,7 +54,7 @@ def test_local_training_in_every_round_ignores_participation(tmp_path):
         {"model": NORMALIZED},
         {"client": {"kernel": "torch", "momentum": 0.5}, "strategy": {"name": "scaffold"}},
     ],
-    ids=["stack", "buffers and dropout", "momentum and scaffold"],
+    ids=["dense", "buffers and dropout", "momentum and scaffold"],
 )
 def test_ditto_and_apfl_do_not_change_the_global_model(changes, tmp_path):
     plain, *others = (run_file(tmp_path, digits(method, **changes)) for method in (None, "ditto", "apfl"))
@@ -73,14 +73,14 @@ def test_ditto_without_regularization_equals_local_training(model, tmp_path):
 
 
 @pytest.mark.parametrize("method", full_except([name for name in METHODS if name != "fedbn"], "fedrep", "apfl"))
-@pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [6]}, {"name": ref("Net")}], ids=["stack", "vmap"])
+@pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [6]}, {"name": ref("Net")}], ids=["dense", "vmap"])
 def test_batched_kernels_agree_with_the_sequential_one(method, model, tmp_path):
     # With epochs, the clients of a lane take different numbers of steps.
     client = {"local_steps": None, "local_epochs": 1, "batch_size": 100, "weight_decay": 0.01 * (method == "fedrep")}
     client["kernel"] = "torch"
     runs = [run_file(tmp_path, digits(method, client | {"lane": lane}, model=model, rounds=2)) for lane in ("auto", 1)]
     kernels = [run.summary["engine"]["training"].partition(",")[0] for run in runs]
-    assert kernels == ["stack" if model["name"] == "mlp" else "vmap", "sequential"]
+    assert kernels == ["dense" if model["name"] == "mlp" else "vmap", "sequential"]
     np.testing.assert_allclose(*map(read_client_models, runs), atol=1e-5)
 
 

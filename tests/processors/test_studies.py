@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import fedsim
-from fedsim.clients.kernels.lanes import batching, stacked_mlp
+from fedsim.clients.kernels.lanes import batching, dense_layers
 from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
@@ -152,8 +152,7 @@ def spoil(monkeypatch, owner, name):
     [
         (torch, "bmm", 0.0),
         (torch, "bmm", 0.5),
-        (stacked_mlp, "_update_weights", 0.0),
-        (stacked_mlp, "_backpropagate_linear_and_relu", 0.0),
+        (torch.Tensor, "baddbmm_", 0.0),
     ],
 )
 def test_only_lanes_whose_products_would_change_stay_separate(owner, name, momentum, batches, monkeypatch):
@@ -173,14 +172,15 @@ def test_only_lanes_whose_products_would_change_stay_separate(owner, name, momen
     ],
 )
 def test_rates_share_a_batch_only_if_that_keeps_the_bits(work, is_exact, expected, batches, monkeypatch):
-    update = stacked_mlp.MultiRateStepper._update_layer
+    add_product = dense_layers.Update.add_product
 
-    def spoiled(self, settings, weight, *others):
-        update(self, settings, weight, *others)
-        weight.mul_(1 + 2**-23)
+    def spoiled(update, index, *factors):
+        add_product(update, index, *factors)
+        if update.rates:
+            update.stacked.weights[index].mul_(1 + 2**-23)
 
     if not is_exact:
-        monkeypatch.setattr(stacked_mlp.MultiRateStepper, "_update_layer", spoiled)
+        monkeypatch.setattr(dense_layers.Update, "add_product", spoiled)
     data, cohorts = ragged((8,), np.full(4, 16)), [[0, 1], [0, 1], [2, 3]]
     assert_as_alone(build_lanes_with_rates([0.3, 0.1, 0.3], cohorts, data, Mlp(hidden=(16,)), local_steps=2, **work))
     assert sorted(batches) == expected

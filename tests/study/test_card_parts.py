@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +13,8 @@ import numpy as np
 import pytest
 from scipy.stats import ttest_rel
 
-from benchmarks.repeat import repeat
+from benchmarks.repeat import _compare, repeat
+from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.views.card import read_values, stack_for_paper
 from fedsim.analysis.views.table import Table
@@ -146,6 +148,18 @@ def test_a_recorded_run_repeats_only_if_its_bits_or_its_machine_allow_it(shipped
     monkeypatch.setattr("benchmarks.repeat.reproduce", partial(reproduce, parallel=1))
     outcomes = {line.partition(", seed")[0]: is_repeated for line, is_repeated in repeat("tiny.yaml")}
     assert outcomes == {"often, plain": True, "often, stale": False, "seldom, plain": True, "seldom, stale": False}
+
+
+def test_a_record_of_a_kernel_with_another_name_is_judged_by_its_results():
+    records = read_records(Path(__file__).parents[2] / "scenarios/cards/results/flamby-heart.jsonl").values()
+    old, *_ = peers = [record for record in records if record.key[:2] == ("start 42", "fedavg")]
+    assert old.kernel.startswith("stack")
+    new = replace(old, kernel="dense", summary={**old.summary, "versions": {"fedsim": "later"}})
+    metric = next(iter(old.curves))
+    assert _compare(old, new, peers, metric) == ("bit for bit", True)
+    text, is_repeated = _compare(old, replace(new, summary={**new.summary, "params_sha256": ""}), peers, metric)
+    assert is_repeated
+    assert "within" in text
 
 
 def test_parts_merge_into_the_whole_without_their_folders(shipped):

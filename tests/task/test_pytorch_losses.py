@@ -202,8 +202,7 @@ SETTINGS = {
     "auto": {},
 }
 BATCHED_KERNELS = {
-    "stack": ["weights", "instance", "function", "ignored class", "pos_weight", "mse"],
-    "dense": ["smoothing", "pos_weights"],
+    "dense": ["weights", "instance", "function", "ignored class", "pos_weight", "mse", "smoothing", "pos_weights"],
     "vmap": [
         *("images", "masks", "tokens", "tokens of an instance", "binary tokens", "classes first", "soft labels", "nll"),
         *("nll of tokens", "ignored pos_weights", "bce", "margin", "kl", "huber", "smooth l1", "counts"),

@@ -4,9 +4,9 @@ A lane is a group of one node's clients that train together. The joined lanes ma
 
 A client's result depends on its lane in only two ways: the size to which each step's batches are padded, and which
 examples fall into the SIMD remainder of the softmax. Lanes with the same padding and the same step settings can be
-joined, and under plain SGD their learning rates may differ. The `stack` kernel handles the remainders, and
+joined, and under plain SGD their learning rates may differ. `joined_loss` handles the remainders, and
 `joining_check` finds the shapes whose products or sums round differently for another number of clients. Lanes with such
-a shape are not joined.
+a shape are not joined. Nor are those of a model with another activation than ReLU, which may have remainders too.
 
 With the native kernel, a client's result does not depend on its lane, and the lanes of one run are joined.
 
@@ -34,9 +34,10 @@ from fedsim.clients.batches import Batches, BatchSizes, draw_batches
 from fedsim.clients.device_arrays import view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import as_readonly_tensor, may_apply_random_transforms
+from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
+from fedsim.clients.kernels.lanes.joined_loss import build_joined_stepper, detect_simd_width
 from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
-from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper, build_joined_stepper, detect_simd_width
 from fedsim.clients.kernels.native.kernel import NativeKernel
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core import Layout
@@ -296,7 +297,8 @@ def can_join_lanes(kernel: Kernel) -> bool:
 def _can_stack_lanes(kernel: Kernel) -> bool:
     return (
         isinstance(kernel, LaneKernel)
-        and isinstance(kernel.stepper, MlpTrainingStepper)
+        and isinstance(kernel.stepper, DenseStepper)
+        and kernel.stepper.is_plain_mlp
         and type(kernel.stepper.loss) is CrossEntropy
         and kernel.step_settings.is_heavy_ball
         # Random draws are seeded by the client's id, and a joined batch knows only row numbers.

@@ -2,7 +2,7 @@
 
 MKL and PyTorch choose their code by the processor, and by the shapes and strides of the operands. On Intel processors,
 for example, a batch of one example rounds differently for one client than for several. No list of such cases would
-stay complete, so the check takes real steps of the `stack` kernel on random numbers, joined and lane by lane.
+stay complete, so the check takes real steps of the `dense` kernel on random numbers, joined and lane by lane.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.data_loading import LocalStepMinibatches
-from fedsim.clients.kernels.lanes.stacked_mlp import MlpTrainingStepper, build_joined_stepper
+from fedsim.clients.kernels.lanes.dense_layers import DenseStepper, build_mlp_stepper
+from fedsim.clients.kernels.lanes.joined_loss import build_joined_stepper
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.core import Layout, LocalTrainingConfig
@@ -54,12 +55,12 @@ def is_joining_exact(
         x = draw(2 * batch_size, layout.shapes[0][1])
         y = torch.randint(layout.shapes[-1][0], x.shape[:2], generator=generator, device="cpu")
 
-        def train(stepper: MlpTrainingStepper, rows: slice) -> list[Tensor]:
+        def train(stepper: DenseStepper, rows: slice) -> list[Tensor]:
             update = replace(_choose_settings(is_plain_sgd), rate=rates[rows][0])
             return _take_two_steps(stepper, [w[rows] for w in weights], x[rows].clone(), y[rows], update)
 
         joined = train(build_joined_stepper(layout, lanes, rates), slice(None))
-        separate = MlpTrainingStepper(layout, CrossEntropy())
+        separate = build_mlp_stepper(layout, CrossEntropy())
         return all(
             torch.equal(together[first:last], alone)
             for first, last in pairwise(ends)
@@ -68,7 +69,7 @@ def is_joining_exact(
 
 
 def _take_two_steps(
-    stepper: MlpTrainingStepper, starts: Sequence[Tensor], x: Tensor, y: Tensor, update: OptimizerStepSettings
+    stepper: DenseStepper, starts: Sequence[Tensor], x: Tensor, y: Tensor, update: OptimizerStepSettings
 ) -> list[Tensor]:
     """Return the weights and the losses after a step without a drift correction, and one with it."""
     weights = tuple(start.clone() for start in starts)

@@ -49,7 +49,6 @@ _KERNELS = {
     "native": "fedsim's C library",
     "sequential": "a plain PyTorch loop",
     "tuned_sequential": "a PyTorch loop with faster convolutions",
-    "stack": "batched matrix products",
     "dense": "batched matrix products",
     "vmap": "PyTorch's vmap",
     "quadratic": "exact gradients",
@@ -370,8 +369,8 @@ def describe_training(recorded: str) -> dict[str, str]:
     """Put the summary's line into plain words. The line itself keeps its form, because programs read it.
 
     >>> reason = "each client needs 46672 bytes, and client.lane_bytes is 8388608"
-    >>> describe_training(f"stack, trains up to 179 clients at a time on cpu ({reason})")["kernel"]
-    'stack (a client needs 0.047 MB of the 8.4 MB that client.lane_bytes allows at once)'
+    >>> describe_training(f"dense, trains up to 179 clients at a time on cpu ({reason})")["kernel"]
+    'dense (a client needs 0.047 MB of the 8.4 MB that client.lane_bytes allows at once)'
     >>> describe_training("sequential, trains one client at a time on cpu (client.lane is 1); fedper")["training"]
     'a plain PyTorch loop on cpu, one client after another; fedper'
     """

@@ -45,7 +45,7 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     if (
         scenario.engine.kind != "serial"
         or isinstance(scenario.strategy, Gossip)
-        or scenario.model.training_kernel_name != "stack"
+        or scenario.model.training_kernel_name != "dense"
     ):
         return None
     if (
