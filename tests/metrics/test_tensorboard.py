@@ -50,18 +50,29 @@ def test_runs_in_a_shared_folder_get_subfolders(tmp_path: Path) -> None:
 
 
 def test_rollback_purges_later_rounds(tmp_path: Path) -> None:
+    from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
+
     sink = TensorBoard().open(tmp_path)
-    sink.write([done(1), done(2), RolledBack(run="a", round=1), done(2)])
+    rounds = [done(round, train_loss=1 / round) for round in range(1, 6)]
+    sink.write([started(), *rounds[:4], RolledBack(run="a", round=2), *rounds[2:]])
     sink.close()
-    starts = [e.step for e in records(tmp_path / "tensorboard") if e.session_log.status == 1]
-    assert starts == [2]
+    loaded = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
+    assert [event.step for event in loaded.Tensors("train_loss")] == [1, 2, 3, 4, 5]
+
+
+def test_an_undefined_score_is_left_out_in_silence(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    sink = TensorBoard().open(tmp_path)
+    sink.write([Evaluated(run="a", round=1, values={"test_precision": float("nan"), "test_loss": 1.0})])
+    sink.close()
+    assert scalars(tmp_path / "tensorboard") == [("test_loss", 1, 1.0)]
+    assert not caplog.messages
 
 
 def test_repeated_rounds_purge_their_old_values(tmp_path: Path) -> None:
     sink = TensorBoard().open(tmp_path)
     sink.write([RolledBack(run="a", round=6), done(3), done(4), done(7)])
     sink.close()
-    assert [e.step for e in records(tmp_path / "tensorboard") if e.session_log.status == 1] == [7, 3]
+    assert [e.step for e in records(tmp_path / "tensorboard") if e.session_log.status == 1] == [7, 7, 3, 3]
 
 
 def test_without_the_package_the_scenario_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,9 +1,12 @@
 """The Weights & Biases and MLflow sinks, offline, read back with those libraries."""
 
 import json
+import os
 import shutil
 import struct
+import threading
 import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +42,9 @@ def _offline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Turn off both packages' telemetry and error reports."""
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    for name in mlflow._CLIENT_DEFAULTS:
+        monkeypatch.setenv(name, "")  # so that the test's end removes what the sink sets
+        del os.environ[name]
 
 
 @pytest.fixture(scope="module")
@@ -159,7 +165,8 @@ def test_a_diverged_run_is_failed_in_both_trackers_and_has_its_settings(tracking
     assert wandb_exit_code(found) == 1
     about = next(one.run for one in found if one.HasField("run"))
     config = {item.key: json.loads(item.value_json) for item in about.config.update}
-    assert {"client.lr": 1e6, "client.local_steps": 5, "strategy": "fedavg"}.items() <= config.items()
+    assert {"client/lr": 1e6, "client/local_steps": 5, "strategy": "fedavg"}.items() <= config.items()
+    assert not any("." in key for key in config)
 
 
 @pytest.mark.parametrize(
@@ -210,6 +217,41 @@ def test_values_wait_while_mlflow_is_unavailable(tracking_uri: str, tmp_path: Pa
     sink.write([done(3)])
     sink.close()
     assert sorted(one.step for one in client.get_metric_history(run_id, "train_loss")) == [1, 2, 3]
+
+
+def test_an_outage_of_the_server_is_reported_at_once_and_loses_no_value(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    answers = {
+        "get-by-name": {"experiment": {"experiment_id": "1", "name": "fedsim", "lifecycle_stage": "active"}},
+        "runs/create": {"run": {"info": {"run_id": "a" * 32, "experiment_id": "1"}, "data": {}}},
+    }
+    is_back = threading.Event()
+    steps = []
+
+    class Server(BaseHTTPRequestHandler):
+        def do_POST(self):
+            sent = json.loads(self.rfile.read(int(self.headers.get("Content-Length") or 0)) or "{}")
+            is_down = "log-batch" in self.path and not is_back.is_set()
+            if not is_down:
+                steps.extend(int(one["step"]) for one in sent.get("metrics", ()) if one["key"] == "train_loss")
+            self.send_response(503 if is_down else 200)
+            self.end_headers()
+            self.wfile.write(json.dumps(next((answers[part] for part in answers if part in self.path), {})).encode())
+
+        do_GET = do_HEAD = do_POST  # noqa: N815
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Server) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        sink = mlflow.Mlflow(tracking=f"http://127.0.0.1:{server.server_port}").open(tmp_path)
+        began = time.monotonic()
+        sink.write(EVENTS)
+        assert time.monotonic() - began < 30
+        assert "MLflow is unavailable" in caplog.text
+        threading.Timer(0.3, is_back.set).start()
+        sink.close()
+        server.shutdown()
+    assert steps == [1, 2]
 
 
 @pytest.mark.full  # It repeats a race between processes, each of which spends seconds on importing MLflow.

@@ -8,7 +8,7 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -37,6 +37,10 @@ _MAX_PARAM_LENGTH = 6000
 _STATUSES = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KILLED"}
 """MLflow's name for a run's status. Any other status is FAILED."""
 _RETRY_S = 10.0
+_CLOSING_S = 90.0
+"""How long a run that has ended waits for a server to take its last values."""
+_CLIENT_DEFAULTS = {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1", "MLFLOW_HTTP_REQUEST_TIMEOUT": "20"}
+"""MLflow's client would retry for four minutes in silence, and only these variables can change that."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,6 +107,8 @@ class MlflowSink(Sink):
             # MLflow would print the address with its password when the run ends.
             os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")
         if uri.startswith(("http://", "https://")):
+            for name, value in _CLIENT_DEFAULTS.items():
+                os.environ.setdefault(name, value)
             check_tracker_reachable(uri, "start the MLflow server or correct `tracking`")
         try:
             with _create_sqlite_database_if_new(uri):
@@ -128,19 +134,34 @@ class MlflowSink(Sink):
                 ]
             elif isinstance(event, RunEnded):
                 self._status = event.status
-        if time.monotonic() < self._retry_at:
-            return
+        if time.monotonic() >= self._retry_at:
+            self._try_to(self._flush)
+
+    def _try_to(self, send: Callable[[], None]) -> bool:
         try:
-            self._flush()
+            send()
         except Exception as error:
             if not self._retry_at:
                 log.warning(
                     "MLflow is unavailable (%s); the run continues and fedsim will retry", _get_first_error_line(error)
                 )
             self._retry_at = time.monotonic() + _RETRY_S
+            return False
+        return True
 
     def close(self) -> None:
         """Send the remaining values and set the status of the MLflow run."""
+        deadline = time.monotonic() + _CLOSING_S
+        pause_s = 0.5
+        # A resumed run whose server has never answered does not wait for it.
+        while self._client is not None and time.monotonic() < deadline:
+            if self._try_to(self._finish):
+                return
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, _RETRY_S)
+        self._finish()
+
+    def _finish(self) -> None:
         try:
             self._flush()
         finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
+from math import isfinite
 from pathlib import Path
 from typing import Any, Literal
 
@@ -63,10 +64,10 @@ class TensorBoardSink(Sink):
         for event in events:
             if isinstance(event, RolledBack):
                 self._rollback_round = event.round
-                self._open_writer(event.run, purge_step=event.round + 1)
+                self._discard_from(event.run, event.round + 1)
             elif isinstance(event, RoundDone) and event.round <= self._rollback_round:
                 self._rollback_round = 0
-                self._open_writer(event.run, purge_step=event.round)
+                self._discard_from(event.run, event.round)
             elif self._writer is None:
                 self._open_writer(event.run)
             if isinstance(event, RunStarted):
@@ -75,7 +76,17 @@ class TensorBoardSink(Sink):
                 )
             elif isinstance(event, RoundDone | Evaluated):
                 for name, value in event.values.items():
-                    self._writer.add_scalar(name.replace(".", "/", 1), value, event.round, walltime=event.wall_time)
+                    # tensorboardX would warn of each score that is undefined.
+                    if isfinite(value):
+                        self._writer.add_scalar(name.replace(".", "/", 1), value, event.round, walltime=event.wall_time)
+
+    def _discard_from(self, run: str, round: int) -> None:
+        from tensorboardX.proto.event_pb2 import Event as Record
+        from tensorboardX.proto.event_pb2 import SessionLog
+
+        self._open_writer(run, purge_step=round)
+        # TensorBoard's Python loader takes a run's first START for its beginning, and discards rounds only at the next.
+        self._writer.file_writer.add_event(Record(session_log=SessionLog(status=SessionLog.START)), round)
 
     def _open_writer(self, run: str, **options: Any) -> None:
         from tensorboardX import SummaryWriter

@@ -28,7 +28,7 @@ _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 255}
 class Wandb:
     """The settings for logging a run's metrics to Weights & Biases (W&B).
 
-    The W&B run gets the id and name of the fedsim run, and the scenario's settings as its config.
+    The W&B run gets the id and name of the fedsim run, and the scenario's settings as its config, as in `client/lr`.
     """
 
     kind: Literal["wandb"] = "wandb"
@@ -99,12 +99,14 @@ class WandbSink(Sink):
     def _start_run(self, event: RunStarted) -> None:
         import wandb
 
+        # W&B reads a period as a step into a nested value, so its filters cannot find a name that has one.
+        config = {key.replace(".", "/"): value for key, value in flatten_settings(event).items()}
         self._run = wandb.init(
             project=self._project,
             id=event.run,
             name=event.name,
             group=self._folder.parent.name,
-            config={**flatten_settings(event), "scenario": hide_passwords(event.scenario)},
+            config={**config, "scenario": hide_passwords(event.scenario)},
             allow_val_change=True,  # a resumed run may have more rounds
             dir=str(self._folder.absolute()),  # the service of wandb keeps the working directory of its first run
             mode=self._mode,
