@@ -19,6 +19,7 @@ def main() -> int:
         from fedsim.system.signals import get_stop_signals
 
         garbage_collection.raise_gc_threshold()
+        get_stop_signals().owns_process = True
         with get_stop_signals().install_handlers():
             from fedsim.cli import main as command_line
 

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from types import FrameType
 from typing import Any
@@ -15,6 +15,9 @@ from typing import Any
 EXIT_CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 143}
 """The signals that stop a run cleanly, and their exit codes. A closed terminal (SIGHUP) is treated like SIGTERM."""
 
+IMPORT_PATIENCE_S = 3.0
+"""An import that delays a signal for longer is reported."""
+_WAITING = "fedsim stops when the current import has ended; press Ctrl-C again to stop at once"
 _IMPORT_FUNCTION = "_find_and_load"
 
 
@@ -32,20 +35,25 @@ class Stopped(KeyboardInterrupt):
 
 
 class StopSignals:
-    """Turns Ctrl-C, SIGTERM and SIGHUP into the exception `Stopped`. A second signal ends the process at once.
+    """Turns Ctrl-C, SIGTERM and SIGHUP into the exception `Stopped`.
+
+    A second signal ends the process at once. In a script or a notebook, a second Ctrl-C raises `Stopped` again instead.
 
     To delay the exception until some code has finished, run that code inside `with signals.defer_signals():`. Signal
     handlers are global, so each process has only one instance of this class. `get_stop_signals()` returns it.
 
     Attributes
     ----------
+    owns_process : whether this process is the `fedsim` command, and runs no program of the user's around fedsim.
     ignores_second_signal : if true, a second signal does not end the process. Set it in a child process that may get
         the same signal both from a batch scheduler, such as Slurm, and from its parent. The parent must then kill the
         child if the child does not stop in time.
     """
 
     def __init__(self) -> None:
+        self.owns_process = False
         self.ignores_second_signal = False
+        self._reminder: threading.Timer | None = None
         self._depth = 0
         self._outer_imports = 0
         self._received: int | None = None
@@ -58,13 +66,24 @@ class StopSignals:
         if self._received is not None:
             if self.ignores_second_signal:
                 return
-            os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleanup, because it may be what hangs
+            if self.owns_process or signum != signal.SIGINT:
+                os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleanup, because it may be what hangs
+            self._is_deferred = True
+            if self._depth > 0:
+                _say("fedsim stops as soon as that is safe for the run's files")
+            else:
+                self._end_wait_for_import()
+                self.raise_deferred_signal()
+            return
         self._received = signum
         self._is_deferred = True
         if self._depth > 0:
             return
         if count_running_imports(frame) > self._outer_imports:
             # An exception inside an import can abort the process (PyTorch), become another error (NumPy) or get lost.
+            if not self.ignores_second_signal:
+                self._reminder = threading.Timer(IMPORT_PATIENCE_S, _say, [_WAITING])
+                self._reminder.start()
             sys.setprofile(self._stop_after_import)
         else:
             self.raise_deferred_signal()
@@ -72,8 +91,14 @@ class StopSignals:
     def _stop_after_import(self, frame: FrameType, event: str, _: object) -> None:
         is_end_of_import = event == "return" and frame.f_code.co_name == _IMPORT_FUNCTION
         if is_end_of_import and count_running_imports(frame.f_back) <= self._outer_imports:
-            sys.setprofile(None)
+            self._end_wait_for_import()
             self.raise_deferred_signal()
+
+    def _end_wait_for_import(self) -> None:
+        if sys.getprofile() == self._stop_after_import:
+            sys.setprofile(None)
+        if self._reminder is not None:
+            self._reminder.cancel()
 
     def _defer_signal_from_finalizer(self, unraisable: sys.UnraisableHookArgs) -> None:
         """Remember a stop signal, such as Ctrl-C, that arrived during a `__del__` method, so that it is raised later.
@@ -152,6 +177,12 @@ def count_running_imports(frame: FrameType | None) -> int:
             count += 1
         frame = frame.f_back
     return count
+
+
+def _say(text: str) -> None:
+    # The terminal may be closed, or the signal may have interrupted a write to it.
+    with suppress(OSError, RuntimeError):
+        sys.stderr.write(f"{text}\n")
 
 
 def _is_sighup_ignored() -> bool:

@@ -7,7 +7,7 @@ from importlib import import_module
 
 import pytest
 
-from fedsim.system.signals import Stopped, get_stop_signals
+from fedsim.system.signals import _WAITING, Stopped, get_stop_signals
 
 pytestmark = pytest.mark.faults
 
@@ -90,6 +90,31 @@ def test_a_run_that_a_module_starts_during_its_import_stops_at_once(write_module
     assert "script" not in sys.modules
 
 
+def test_a_slow_import_is_reported(write_modules, monkeypatch, capsys):
+    monkeypatch.setattr("fedsim.system.signals.IMPORT_PATIENCE_S", 0.01)
+    write_modules(slow=f"{SIGNAL}\nimport fedsim.system.signals as s\ns.get_stop_signals()._reminder.join()")
+    with pytest.raises(Stopped), get_stop_signals().install_handlers():
+        import_module("slow")
+    assert "Ctrl-C" in capsys.readouterr().err
+
+
+def test_in_a_notebook_a_second_ctrl_c_ends_the_import_and_not_the_process(write_modules):
+    write_modules(endless=f"{SIGNAL}\n{SIGNAL}\nraise AssertionError")
+    with pytest.raises(Stopped), get_stop_signals().install_handlers():
+        import_module("endless")
+    assert "endless" not in sys.modules
+    assert sys.getprofile() is None
+
+
+def test_in_a_notebook_a_second_ctrl_c_waits_for_a_write(capsys):
+    signals = get_stop_signals()
+    written = []
+    with pytest.raises(Stopped), signals.install_handlers(), signals.defer_signals():
+        written += [signal.raise_signal(signal.SIGINT) for _ in range(2)]
+    assert written
+    assert capsys.readouterr().err
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "signum", "code", "line"),
@@ -99,4 +124,5 @@ def test_a_signal_in_a_librarys_native_setup_ends_the_command_with_one_line(pack
     (tmp_path / "run.yaml").write_text("name: short\nrounds: 1\ndata: {dataset: digits, clients: 2}\nmodel: mlp\n")
     command = [sys.executable, "-c", COMMAND, str(int(signum)), package, "run", "run.yaml"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert (ended.returncode, ended.stderr) == (code, line)
+    # A busy machine may take so long that fedsim says what it waits for.
+    assert (ended.returncode, ended.stderr.removeprefix(f"{_WAITING}\n")) == (code, line)
