@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from math import ceil
 from textwrap import fill
@@ -18,6 +18,7 @@ from matplotlib.patches import Patch, Rectangle
 from matplotlib.patheffects import withStroke
 from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullLocator
 
+from fedsim.analysis.render.fonts import make_legible, spell
 from fedsim.analysis.render.palette import AREA_COLORS, AXIS_COLOR, COLORS, GRID_COLOR, TEXT_COLOR, get_line_style
 from fedsim.analysis.views.chart import (
     MAX_LABELED_CLIENTS,
@@ -33,16 +34,18 @@ from fedsim.analysis.views.chart import (
     Plot,
     TileMap,
     needs_log_x_axis,
+    shorten_names,
 )
 from fedsim.system.terminal import escape_control_characters
 
+MAX_LABEL_LENGTH = 40
 _HALO = [withStroke(linewidth=3, foreground="white")]
 
 
 def draw_chart(axes: Axes, panel: Picture, styles: Mapping[str, int], scale: float = 1.0) -> None:
     """Draw a chart. `styles` are by the curves' labels, and `scale` multiplies line and marker sizes."""
     letters = max(50, int(11 * axes.bbox.width / axes.figure.dpi))
-    axes.set(title=fill(escape_control_characters(panel.title), letters), axisbelow=True)
+    axes.set(title=fill(spell(escape_control_characters(panel.title)), letters), axisbelow=True)
     match panel:
         case ForestPlot():
             _draw_forest_plot(axes, panel, styles, scale)
@@ -63,12 +66,16 @@ def draw_chart(axes: Axes, panel: Picture, styles: Mapping[str, int], scale: flo
         if options.is_count:
             axis.set_major_locator(MaxNLocator("auto", integer=True, steps=[1, 2, 5, 10], min_n_ticks=1))
         if options.ticks is not None:
-            axis.set_ticks(list(options.ticks), list(options.ticks.values()))
+            axis.set_ticks(list(options.ticks), _fit_labels(options.ticks.values()))
             axis.set_minor_locator(NullLocator())
             if len(options.ticks) > 8:
                 axis.set_tick_params(labelsize=7)
         if options.limits is not None:
             set_limits(options.limits)
+
+
+def _fit_labels(labels: Iterable[str], length: int = MAX_LABEL_LENGTH) -> list[str]:
+    return shorten_names([*map(spell, labels)], length)
 
 
 def share_axes(drawn: Sequence[tuple[Axes, Picture]]) -> None:
@@ -153,12 +160,13 @@ def _draw_forest_plot(axes: Axes, panel: ForestPlot, styles: Mapping[str, int], 
     count = len(panel.rows)
     size = "x-small" if scale < 1 and max(map(len, panel.rows), default=0) > 32 else "medium"
     axes.axvline(0, color=AXIS_COLOR, lw=1)
+    names = _fit_labels(panel.rows, 54)
     for row, (label, difference) in enumerate(panel.rows.items()):
         color = get_line_style(styles.get(label, row))["color"]
         axes.plot([difference.low, difference.high], [row, row], color=color, lw=2.4 * scale, solid_capstyle="round")
         filled = color if difference.sign_if_significant else "white"
         axes.plot([difference.mean], [row], ls="", marker="o", ms=7.5 * scale, mfc=filled, mec=color, mew=1.8 * scale)
-        _write_above(axes, label, row, 6 * scale, va="bottom", fontsize=size, path_effects=_HALO)
+        _write_above(axes, names[row], row, 6 * scale, va="bottom", fontsize=size, path_effects=_HALO)
     axes.set_yticks([])
     axes.set_ylim(count - 0.5, -0.75)
     axes.spines["left"].set_visible(False)
@@ -248,9 +256,10 @@ def _draw_plot(axes: Axes, panel: Plot, letters: int) -> None:
     axes.grid(axis="x" if panel.y.ticks else "y", color=GRID_COLOR, lw=0.8)
     legend.pop("", None)
     if legend:
-        columns = ceil(len(legend) / ceil(sum(len(label) + 4 for label in legend) / letters))
+        labels = _fit_labels(legend, letters - 4)
+        columns = ceil(len(legend) / ceil(sum(len(label) + 4 for label in labels) / letters))
         gaps: dict[str, Any] = {"borderpad": 0.2, "labelspacing": 0.3, "columnspacing": 1.2, "handlelength": 1.4}
-        axes.legend([*legend.values()], [*legend], loc=(0, 1.01), ncols=columns, fontsize=8.5, **gaps)
+        axes.legend([*legend.values()], labels, loc=(0, 1.01), ncols=columns, fontsize=8.5, **gaps)
         axes.set_title(axes.get_title("left"), pad=10 + 12 * ceil(len(legend) / columns))
 
 
@@ -264,6 +273,7 @@ def _name_points(axes: Axes, lines: Sequence[Line]) -> None:
             for dx, dy in ((4, 3), (4, -9), (-4, 3), (-4, -9)):
                 side = "left" if dx > 0 else "right"
                 label = axes.annotate(text, (x, y), (dx, dy), textcoords="offset points", ha=side, fontsize=7)
+                make_legible(label)
                 box = label.get_window_extent()
                 if not box.count_overlaps(written):
                     label.set_color(get_line_style(line.style or 0)["color"])

@@ -52,6 +52,7 @@ def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: floa
     """Return one PNG with pictures that are `width` inches wide, and then tables, below each other."""
     from matplotlib.image import imread, imsave
 
+    from fedsim.analysis.render.fonts import make_legible
     from fedsim.analysis.render.layout import NotebookFigure, save_figure
 
     texts = (render_text(table, int(14.5 * width)) for table in tables)
@@ -62,6 +63,7 @@ def render_sheet(pictures: Sequence[bytes], tables: Sequence[Table], width: floa
         figure.text(
             0.02, 1 - row / len(lines), line, va="top", size=7.8, family="monospace", weight=weight, parse_math=False
         )
+    make_legible(figure)
     images = [imread(io.BytesIO(png)) for png in (*pictures, save_figure(figure, "png"))]
     imsave(file, np.concatenate(images), format="png")
     return file.getvalue()

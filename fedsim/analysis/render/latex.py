@@ -27,6 +27,10 @@ _FIT_TO_LINE = r"""\def\iftoowide#1{\sbox0{\results}\ifdim\wd0>\linewidth#1\fi}%
 \iftoowide{\scriptsize}\iftoowide{\setlength{\tabcolsep}{2.5pt}}\iftoowide{\tiny}%
 \results\endgroup
 """
+_OR_CODE = r"""% Without the package CJK, pdfLaTeX prints the code point of a letter that it lacks.
+\begingroup\def\orcode#1#2{\ifdefined\pdftexversion\unless\ifdefined\CJK
+\unless\ifcsname u8:\detokenize{#1}\endcsname\expandafter\def\csname u8:\detokenize{#1}\endcsname{{[#2]}}\fi\fi\fi}%
+"""
 
 
 def escape_latex(text: str) -> str:
@@ -53,7 +57,18 @@ def render_latex(*tables: Table, caption: bool = False) -> str:
     """
     parts = ["\n".join(_write_table(replace(table, notes=()) if caption else table)) for table in tables]
     text = parts[0] if len(parts) == 1 else "\\par\\medskip\n".join(f"\\noindent\n{part}" for part in parts)
-    return text + _write_caption(tables[0]) if caption and tables else text
+    if caption and tables:
+        text += _write_caption(tables[0])
+    return _define_missing_letters(text)
+
+
+def _define_missing_letters(text: str) -> str:
+    """Let pdfLaTeX, which stops at a letter that the document has not set up, print its code point instead."""
+    letters = sorted({letter for letter in text if letter > "\xff"})
+    if not letters:
+        return text
+    definitions = "".join(rf"\orcode{{{letter}}}{{{ord(letter):04X}}}%" + "\n" for letter in letters)
+    return f"{_OR_CODE}{definitions}{text}\\endgroup\n"
 
 
 def _write_caption(table: Table) -> str:
@@ -65,9 +80,7 @@ def _write_caption(table: Table) -> str:
     notes = (text if text.endswith(".") else f"{text}." for text in texts if text)
     # A backtick would become an opening quotation mark.
     sentences = [escape_latex(note.replace("`", "")) for note in notes]
-    # pdflatex stops at a character that it does not know. A document that can print the rows knows theirs.
-    known = {*str(table.rows)}
-    body = re.sub(r"[^\x00-\xff]", lambda found: found[0] if found[0] in known else "?", "\n".join(sentences))
+    body = "\n".join(sentences)
     return f"\\par\\smallskip\\noindent\\parbox{{\\linewidth}}{{\\footnotesize\\raggedright\n{body}}}\\par\n"
 
 

@@ -9,7 +9,7 @@ from textwrap import fill
 from typing import Any
 
 import numpy as np
-from matplotlib import rc_context
+from matplotlib import rc_context, rcParams
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
@@ -19,6 +19,7 @@ from matplotlib.textpath import text_to_path
 from matplotlib.ticker import MaxNLocator
 
 from fedsim.analysis.render.axes import draw_chart, share_axes
+from fedsim.analysis.render.fonts import list_families, make_legible, spell
 from fedsim.analysis.render.palette import AXIS_COLOR, TEXT_COLOR, get_line_style
 from fedsim.analysis.views.chart import (
     Chart,
@@ -29,6 +30,7 @@ from fedsim.analysis.views.chart import (
     collect_styles,
     describe_panel_bands,
     format_caption,
+    shorten_names,
 )
 from fedsim.system.terminal import escape_control_characters
 
@@ -129,7 +131,9 @@ def draw_screen_figure(title: str, panels: Sequence[Picture], columns: int = 0, 
     with rc_context(STYLE):
         width = width or SCREEN_WIDTH * columns
         caption = describe_panel_bands(panels, int(width / SCREEN_ZOOM / SMALL_CHARACTER_WIDTH))
-        return _draw_grid(panels, title, columns, width, SCREEN_HEIGHT, SCREEN_ZOOM, caption)
+        figure = _draw_grid(panels, title, columns, width, SCREEN_HEIGHT, SCREEN_ZOOM, caption)
+        make_legible(figure)
+    return figure
 
 
 def draw_paper_figure(panels: Sequence[Chart], width: str | None = None, heading: str | None = None) -> Figure:
@@ -156,6 +160,7 @@ def draw_paper_figure(panels: Sequence[Chart], width: str | None = None, heading
         figure = _draw_grid(panels, heading, columns, inches, SETTING_HEIGHT if num_settings > 1 else PANEL_HEIGHT)
         for index, (axes, panel) in enumerate(zip(figure.axes, panels, strict=True)):
             _label_for_paper(axes, panel, panels[index - 1] if index % columns else None, inches / columns)
+        make_legible(figure)
     figure.set_label(format_caption(panels))
     return figure
 
@@ -172,8 +177,9 @@ def _draw_grid(
     """Draw a heading, one legend, the charts and a caption. `zoom` enlarges a paper's text and lines."""
     styles = collect_styles(panels)
     rows = max(1, ceil(len(panels) / columns))
-    legend_columns = _count_legend_columns([*styles], width / zoom)
-    heading = fill(escape_control_characters(heading or ""), int(width / zoom / CHARACTER_WIDTH))
+    labels = shorten_names([*map(spell, styles)], int(width / zoom / SMALL_CHARACTER_WIDTH) - 12)
+    legend_columns = _count_legend_columns(labels, width / zoom)
+    heading = fill(spell(escape_control_characters(heading or "")), int(width / zoom / CHARACTER_WIDTH))
     above = 0.2 * zoom * len(heading.splitlines())
     below = 0.12 * zoom * len(caption.splitlines())
     legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) if styles else 0.0
@@ -189,7 +195,7 @@ def _draw_grid(
     if styles:
         lines = [Line2D([], [], lw=1.2 * zoom, **get_line_style(style)) for style in styles.values()]
         place = _LEGEND_GAPS | {"loc": "upper center", "bbox_to_anchor": (0.5, 1 - above / height)}
-        figure.legend(lines, [*styles], ncols=legend_columns, fontsize=LEGEND_POINTS * zoom, handlelength=1.7, **place)
+        figure.legend(lines, labels, ncols=legend_columns, fontsize=LEGEND_POINTS * zoom, handlelength=1.7, **place)
     grid = figure.add_gridspec(rows, columns)
     drawn = []
     for index, panel in enumerate(panels):
@@ -202,8 +208,7 @@ def _draw_grid(
 
 
 def _count_legend_columns(labels: Sequence[str], inches: float) -> int:
-
-    font = FontProperties(size=LEGEND_POINTS)
+    font = FontProperties(family=[*rcParams["font.family"], *list_families("".join(labels))], size=LEGEND_POINTS)
     # A line sample and its gaps take 2.7 times the font size.
     points = [
         2.7 * LEGEND_POINTS + text_to_path.get_text_width_height_descent(label, font, ismath=False)[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from textwrap import fill
 from typing import Any, Literal
 
@@ -224,6 +225,39 @@ Picture = Chart | TileMap | HeatMap | Diagram | Plot
 def label_positions(label: str, texts: Sequence[str]) -> AxisOptions:
     """Return an axis with one text for each whole number from 0."""
     return AxisOptions(label, (-0.5, max(1, len(texts)) - 0.5), dict(enumerate(texts)))
+
+
+def shorten_names(names: Sequence[str], length: int) -> list[str]:
+    """Cut names to a length. Those that begin alike keep the part in which they differ, or else get a number.
+
+    >>> shorten_names(["walking up the stairs", "walking up the hill", "sitting in a parked car"], 12)
+    ['walk…e stai…', 'walk…he hill', 'sitting in …']
+    """
+    short = [_cut(name, length) for name in names]
+    for same in _group_equal(short, names):
+        columns = zip_longest(*(names[k] for k in same))
+        shared = next(place for place, letters in enumerate(columns) if len({*letters}) > 1)
+        head = length // 3
+        tail = length - head - 1
+        for k in same:
+            start = min(shared - tail // 3, len(names[k]) - tail)
+            short[k] = f"{names[k][:head]}…{_cut(names[k][start:], tail)}"
+    for same in _group_equal(short, names):
+        for number, k in enumerate(same, 1):
+            short[k] += f" #{number}"
+    return short
+
+
+def _cut(name: str, length: int) -> str:
+    return name if len(name) <= length else f"{name[: length - 1]}…"
+
+
+def _group_equal(short: Sequence[str], names: Sequence[str]) -> list[list[int]]:
+    """Return the positions of the different names that have been cut to one text."""
+    positions: dict[str, list[int]] = {}
+    for k, text in enumerate(short):
+        positions.setdefault(text, []).append(k)
+    return [same for same in positions.values() if len({names[k] for k in same}) > 1]
 
 
 def collect_styles(panels: Sequence[Picture]) -> dict[str, int]:

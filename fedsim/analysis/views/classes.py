@@ -8,10 +8,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.views.chart import AxisOptions, Bars, Line, Plot, label_positions
+from fedsim.analysis.views.chart import AxisOptions, Bars, Line, Plot, label_positions, shorten_names
 from fedsim.core.contracts import Ids, Vector
 from fedsim.metrics.class_scores import ClassScores
-from fedsim.metrics.sinks.console import shorten_text
 from fedsim.metrics.summary_types import Summary
 from fedsim.system.terminal import escape_control_characters
 from fedsim.task.metrics.rates import divide_counts
@@ -36,9 +35,7 @@ def _format_share(share: float) -> str:
 
 
 def _label_classes(names: list[object], shares: Vector, order: Ids) -> list[str]:
-    whole = [escape_control_characters(str(name)) for name in names]
-    short = [shorten_text(name, 24) for name in whole]
-    texts = short if len(set(short)) == len(short) else whole
+    texts = shorten_names([escape_control_characters(str(name)) for name in names], 24)
     return [f"{texts[k]} ({_format_share(shares[k])})" for k in order]
 
 

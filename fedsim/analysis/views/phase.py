@@ -5,13 +5,13 @@ Cells without a significant winner are hatched. Regions are labeled in place.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import groupby
 from math import log
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.results.methods import assign_styles
-from fedsim.analysis.views.chart import Tile, TileMap, label_positions
+from fedsim.analysis.views.chart import Tile, TileMap, label_positions, shorten_names
 from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def chart_phase_map(phase_map: PhaseMap) -> TileMap:
         lead = min([FULL_COLOR_RATIO, *(ratio.mean for ratio in cell.error_ratios_to_best_strategy.values())])
         won = Tile(style, 0.45 + 0.5 * log(lead, FULL_COLOR_RATIO), marks=marks)
         tiles[cell.column, cell.row] = won if cell.winner else Tile(style, is_hatched=True)
-    x, y = (label_positions(axis.key, [*map(format_axis_value, axis.values)]) for axis in (phase_map.x, phase_map.y))
+    x, y = (label_positions(axis.key, _format_axis_values(axis.values)) for axis in (phase_map.x, phase_map.y))
     title = f"Lowest squared error of {phase_map.num_averaged_updates_text}"
     if phase_map._doubts:
         title += ", unreliable"
@@ -56,9 +56,13 @@ def _place_names(phase_map: PhaseMap, names: Mapping[str, str]) -> dict[tuple[fl
 
 
 def format_axis_value(value: Any) -> str:
-    """Format a setting's value as a tick label of at most 14 characters."""
-    text = f"{value:g}" if isinstance(value, float) else escape_control_characters(str(value))
-    return text if len(text) <= 14 else f"{text[:13]}…"
+    """Format a setting's value as a label of at most 14 characters."""
+    return _format_axis_values([value])[0]
+
+
+def _format_axis_values(values: Iterable[Any]) -> list[str]:
+    texts = [f"{value:g}" if isinstance(value, float) else escape_control_characters(str(value)) for value in values]
+    return shorten_names(texts, 14)
 
 
 def _format_legend(phase_map: PhaseMap) -> str:

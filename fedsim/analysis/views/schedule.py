@@ -9,7 +9,18 @@ from math import ceil
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import downsample_by_mean
-from fedsim.analysis.views.chart import AxisOptions, Boxes, HeatMap, Level, Line, Mark, Picture, Plot, label_positions
+from fedsim.analysis.views.chart import (
+    AxisOptions,
+    Boxes,
+    HeatMap,
+    Level,
+    Line,
+    Mark,
+    Picture,
+    Plot,
+    label_positions,
+    shorten_names,
+)
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.statistics import UpdateArrivalStatistics
 from fedsim.participation.label_shift import LabelShift
@@ -53,8 +64,7 @@ def chart_label_shift(shift: LabelShift, seen: str = "in training") -> Plot:
         Boxes(0, 100 * shift.data[shown], rows + 0.01, 0.38, "in the data", None),
         Boxes(0, 100 * shift.training[shown], rows - 0.39, 0.38, seen, 0),
     ]
-    names = (labels.names[k] for k in shown)
-    short = [name if len(name) <= MAX_NAME_LENGTH else f"{name[: MAX_NAME_LENGTH - 1]}…" for name in names]
+    short = shorten_names([labels.names[k] for k in shown], MAX_NAME_LENGTH)
     widest = 100 * max(shift.data[shown].max(), shift.training[shown].max())
     return Plot(title, AxisOptions("share, %", (0, 1.05 * widest)), label_positions(quantity, short[::-1]), bars)
 
