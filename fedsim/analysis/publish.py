@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from fedsim.analysis.output_guard import protect_runs
 from fedsim.analysis.render import figures
 from fedsim.analysis.render.html import page
 from fedsim.analysis.render.latex import render_latex
@@ -137,6 +138,7 @@ def table(
         exported = _add_expected_metric(selected, shown) if format is None or kind == "csv" else shown
     result = exported if kind == "csv" else shown
     if path is not None:
+        protect_runs(path, found)
         atomic_write(path, FORMATS[kind](result).encode())
     return to_frame(exported) if format is None else FORMATS[kind](result)
 
@@ -206,6 +208,7 @@ def figure(
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel}
     with open_figure(runs, where, store, {**options, **labels, "xlim": xlim, "ylim": ylim}) as curves:
         if out is not None and kind is not None:
+            protect_runs(Path(out), (run.row for run in curves.runs.runs))
             figures.write_figure(Path(out), render_figure(curves, kind), curves.panels, is_named_by_user=True)
         if curves.excluded_runs_note:
             log.warning("excluded runs: %s", curves.excluded_runs_note)

@@ -29,6 +29,7 @@ def export(
     """
     from fedsim.analysis.client_frame import load_clients_of_runs
     from fedsim.analysis.frames import load_and_check_metrics, open_runs
+    from fedsim.analysis.output_guard import protect_runs
     from fedsim.analysis.render.text import render_csv
     from fedsim.core.errors import ScenarioError
     from fedsim.system.files import atomic_write
@@ -38,13 +39,14 @@ def export(
         raise ScenarioError(f"--format: must be csv or parquet, got {kind or 'nothing'}")
     if clients and metric:
         raise ScenarioError("--metric: does not apply to --clients, which writes all columns; remove one of them")
-    if clients:
-        frame = load_clients_of_runs(runs, store)
-    else:
-        with open_runs(runs, store) as (database, rows):
+    with open_runs(runs, store) as (database, rows):
+        protect_runs(out, rows)
+        if clients:
+            frame = load_clients_of_runs(runs, store)
+        else:
             frame, problems = load_and_check_metrics(database, rows, metric or None)
-        if problems:
-            raise ScenarioError("\n".join(problems))
+            if problems:
+                raise ScenarioError("\n".join(problems))
     atomic_write(out, render_csv(frame).encode() if kind == "csv" else frame.to_parquet(index=False))
     typer.echo(
         f"{len(frame)} {'clients' if clients else 'values'} of {count_noun(frame['run'].nunique(), 'run')} in {out}"

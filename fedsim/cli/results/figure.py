@@ -15,7 +15,9 @@ def figure(
     what: Annotated[
         list[str], typer.Argument(help="A scenario file whose runs to plot, or run ids, names or folders.")
     ],
-    out: Annotated[Path, typer.Option(help="The file to write: .pdf, .svg, .png or .html.")] = Path("figure.pdf"),
+    out: Annotated[
+        Path | None, typer.Option(help="The file to write: .pdf, .svg, .png or .html; default figure.pdf.")
+    ] = None,
     x: Annotated[
         str | None,
         typer.Option("--x", help="The x axis: round, a metric such as virtual_s or bytes_up, or a scenario key."),
@@ -59,10 +61,12 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
-    from fedsim.analysis.publish import choose_figure_format, open_figure, render_figure
+    from fedsim.analysis.output_guard import protect_runs
+    from fedsim.analysis.publish import FIGURE_FILE, choose_figure_format, open_figure, render_figure
     from fedsim.analysis.render.figures import write_figure
 
-    kind = choose_figure_format(out)
+    file = out or Path(FIGURE_FILE)
+    kind = choose_figure_format(file)
     options = {"x": x, "y": y, "panels": panels, "width": width, "band": band, "smooth": smooth}
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel, "percent": percent or None}
     limits = {"xlim": _parse_limits(xlim, "--xlim"), "ylim": _parse_limits(ylim, "--ylim")}
@@ -72,7 +76,9 @@ def figure(
         excluded = curves.excluded_runs_note
         rows = curves.runs.runs
     for panel_name, content in parts.items():
-        path = out.with_stem(f"{out.stem}-{panel_name}") if panel_name else out
+        path = file.with_stem(f"{file.stem}-{panel_name}") if panel_name else file
+        if path == out:
+            protect_runs(path, (run.row for run in rows))
         shown = [named[panel_name]] if panel_name else curves.panels
         written = write_figure(path, content, shown, is_named_by_user=path == out)
         typer.echo(f"{written}: {len(rows)} {pluralize('run', len(rows))}")

@@ -28,11 +28,12 @@ def predict(
     --------
     fedsim predict runs/short new.npy --out predictions.csv
     """
+    from fedsim.analysis.output_guard import protect_inputs, protect_runs
     from fedsim.analysis.render.text import render_csv
     from fedsim.engine.run.run import open_run
     from fedsim.engine.trained.prediction import READING_KEYS
-    from fedsim.run_folder.writer import is_run_output
     from fedsim.scenario.raw_scenario import parse_yaml_text
+    from fedsim.store.run_folders import describe_run
     from fedsim.system.files import atomic_write
 
     kind = out.suffix.lower()
@@ -41,9 +42,8 @@ def predict(
     if out.is_dir() or not out.parent.is_dir():
         raise ScenarioError(f"--out {out}: must be a file in a folder that exists")
     stored = open_run(run)
-    inputs = [file, *(Path(entry["path"]) for entry in stored.summary.get("inputs", ()))]
-    if is_run_output(out, stored.folder) or any(out.resolve().is_relative_to(path.resolve()) for path in inputs):
-        raise ScenarioError(f"--out {out}: belongs to the data or to the run; choose another file")
+    protect_inputs(out, [file])
+    protect_runs(out, [describe_run(stored.folder, stored.summary)])
     reading = {}
     for option in set_ or ():
         key, equals, text = option.partition("=")

@@ -28,11 +28,13 @@ def report(
     fedsim report runs/short --out report.html
     """
     from fedsim.analysis.frames import open_runs
+    from fedsim.analysis.output_guard import protect_runs
     from fedsim.analysis.publish import choose_figure_format
     from fedsim.store.run_folders import gather_runs
 
     kind = choose_figure_format(out)
     with open_runs(runs, store) as (source, found), gather_runs(source, found) as database:
+        protect_runs(out, found)
         stored = {row.run: row for row in database.runs([row.run for row in found])}
         rows = [replace(stored.get(row.run, row), folder=row.folder, status=row.status) for row in found]
         database.fetch(rows, vectors=True)

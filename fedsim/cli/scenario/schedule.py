@@ -28,15 +28,19 @@ def schedule(
     --------
     fedsim schedule mine.yaml --out schedule.npz
     """
+    from fedsim.analysis.output_guard import protect_inputs
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.participation.traces.nesting import list_dropout_traces
     from fedsim.scenario import load
     from fedsim.scenario.checks.pace import reject_ready_pace
+    from fedsim.scenario.hashing import hash_input_files
     from fedsim.scenario.lost_values import warn_of_merged_values
 
     loaded = load(scenario, set or [])
     warn_of_merged_values(loaded)
     reject_ready_pace(loaded.effective_participation, "`fedsim schedule`")
+    if out.exists():
+        protect_inputs(out, [scenario, *(file.path for file in hash_input_files(loaded))])
     count = rounds or loaded.rounds
     if loaded.buffered_server is not None:
         from fedsim.engine.experiment import build_experiment  # The schedule depends on the size of the model.
