@@ -9,6 +9,10 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Mapping
+from contextlib import suppress
+from glob import escape
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -70,12 +74,23 @@ def resolve_run_database_address(run_folder: Path, given: str | None, home: Path
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
-    file = get_sqlite_file(parse_store_address(given, OriginalRunPaths.read(run_folder).working))
-    return hide_address_password(given) if file is None else str(resolve_output_path(str(file), run_folder))
+    start = OriginalRunPaths.read(run_folder)
+    file = get_sqlite_file(parse_store_address(given, start.working))
+    if file is None:
+        return hide_address_password(given)
+    current = resolve_output_path(str(file), run_folder)
+    # A study names the database beside it for its runs. Its copy has one in the same place.
+    is_of_study = current == Path(start.run).parent.parent / "fedsim.db"
+    if is_of_study and home is None and find_folder_of_original(run_folder, _read_metadata(run_folder)):
+        return str(Path(os.path.abspath(run_folder)).parent.parent / "fedsim.db")
+    return str(current)
 
 
 def locate_database_from_summary(run_folder: Path, summary: Summary) -> str | None:
-    """Return the current address of the results database named in a run's summary, or None if it no longer exists."""
+    """Return the current address of the results database named in a run's summary.
+
+    Return None if it no longer exists, or if the folder is a copy that has left the database with its original.
+    """
     from fedsim.metrics.database_address import get_sqlite_file, parse_store_address
 
     address = summary.get("store")
@@ -85,4 +100,27 @@ def locate_database_from_summary(run_folder: Path, summary: Summary) -> str | No
     if file is None:
         return address
     current = locate_moved_output_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
-    return str(current) if current.is_file() else None
+    is_left_behind = current == file and file.parent not in Path(os.path.abspath(run_folder)).parents[:2]
+    if not current.is_file() or (is_left_behind and find_folder_of_original(run_folder, summary)):
+        return None
+    return str(current)
+
+
+def find_folder_of_original(run_folder: Path, record: Mapping[str, object]) -> Path | None:
+    """Return the folder of which this one is a copy, given its summary or metadata. It may have been renamed since."""
+    here = os.path.realpath(run_folder)
+    recorded = Path(str(record.get("folder") or here))
+    if os.path.realpath(recorded) == here:
+        return None
+    study = recorded.parent
+    places = study.glob("*") if study.is_dir() else study.parent.glob(f"*/{escape(recorded.name)}")
+    for other in chain([recorded], places):
+        if _read_metadata(other).get("run", "") == record.get("run") and os.path.realpath(other) != here:
+            return other
+    return None
+
+
+def _read_metadata(run_folder: Path) -> dict[str, object]:
+    with suppress(OSError, ValueError, TypeError, RecursionError):
+        return dict(json.loads((run_folder / METADATA_FILE).read_bytes()))
+    return {}

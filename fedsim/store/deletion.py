@@ -10,16 +10,19 @@ from fedsim.core.errors import ScenarioError
 from fedsim.metrics.service_client import is_service_url
 from fedsim.run_folder.discovery import TUNING_FOLDER, get_tuned_folder, is_run_folder, is_study, locate_runs
 from fedsim.store.database import RunRow, Store
+from fedsim.store.folder_scope import has_other_database, list_runs_in_scope, locate_own_folder
 from fedsim.store.run_folders import is_in_its_folder
 from fedsim.store.search import find_database_folder, find_trials
 from fedsim.store.selection import RunFinder, list_vanished_runs
 
 
-def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow], dict[str, str], dict[str, str]]:
+def plan_deletion(
+    store: Store, arguments: Sequence[str], place: str | None = None
+) -> tuple[list[RunRow], dict[str, str], dict[str, str]]:
     """Return the records to delete, the run in each selected folder, and where each run that keeps its records lives.
 
-    An id or a name selects a run wherever it is. A path selects only the folders below it, and only the records of
-    runs that have no other folder.
+    An id or a name selects a run among those of `--store PLACE`. A path selects only the folders below it, and only
+    the records of runs that have no other folder. A folder that reports to another database does not count.
 
     Raises
     ------
@@ -27,6 +30,7 @@ def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow],
     """
     recorded = store.runs()
     finder = RunFinder(recorded, match_moved_folders=False)
+    in_scope = RunFinder(list_runs_in_scope(store, place), match_moved_folders=False)
     named: dict[str, RunRow] = {}
     by_path: dict[str, RunRow] = {}
     folders: dict[str, str] = {}
@@ -35,9 +39,9 @@ def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow],
         held = locate_runs([path], 1) if argument.strip() else {}
         rows = finder.get_rows(held)
         if not held:
-            rows = finder.find(argument)
+            rows = in_scope.find(argument)
             if argument == rows[0].name or rows[0].run.startswith(argument):
-                named |= {row.run: row for row in rows}
+                named |= {row.run: locate_own_folder(store, row) for row in rows}
                 continue
         if not is_run_folder(path):
             # On a service, the same path may be another user's.
@@ -46,7 +50,7 @@ def plan_deletion(store: Store, arguments: Sequence[str]) -> tuple[list[RunRow],
             ids = trials.keys() or _find_recorded_trials(store, recorded, rows, path)
             rows += finder.get_rows(ids)
             held |= {row.run: trials[row.run] for row in rows if row.run in trials}
-        by_path |= {row.run: row for row in rows}
+        by_path |= {row.run: locate_own_folder(store, row) for row in rows}
         folders |= {folder: run for run, paths in held.items() for folder in paths if not os.path.islink(folder)}
     folders |= {row.folder: row.run for row in named.values() if is_in_its_folder(row)}
     kept = _find_other_folders(store, [row for row in by_path.values() if row.run not in named], folders)
@@ -69,4 +73,9 @@ def _find_other_folders(store: Store, rows: Sequence[RunRow], selected: Mapping[
             )
     parents = map(os.path.dirname, [*selected, *(row.folder for row in rows)])
     places = locate_runs([os.getcwd(), find_database_folder(store), *parents], 3) if rows else {}
-    return {row.run: path for row in rows for path in places.get(row.run, ()) if os.path.realpath(path) not in chosen}
+    others = ((row.run, path) for row in rows for path in places.get(row.run, ()))
+    return {
+        run: path
+        for run, path in others
+        if os.path.realpath(path) not in chosen and not has_other_database(store, path)
+    }

@@ -229,6 +229,10 @@ def _list_databases(folder: Path) -> Iterator[str]:
         recorded = locate_database_from_summary(folder, read_summary(folder))
         yield recorded or resolve_run_database_address(folder, read_settings(folder).get("metrics", {}).get("store"))
     yield from (str(parent / "fedsim.db") for parent in folder.absolute().parents[:2])
+    # A copy may read what only its original's database has.
+    with suppress(ScenarioError):
+        if original := read_summary(folder).get("store"):
+            yield str(original)
 
 
 def _read_events(store: Store | None, run: str) -> Iterator[Event]:

@@ -109,7 +109,7 @@ def _check_against_folders(store: Store, rows: Sequence[RunRow]) -> tuple[list[R
     for row in (row for row in rows if row.folder and isinstance(row.summary, dict)):
         found[row.run] = row
         with _warning_of_damage():
-            if copy := _find_copy_beside_database(row, home):
+            if copy := find_copy_beside_database(row, home):
                 found[row.run] = read_row(copy)
             elif not is_up_to_date(row.folder, read_ending(row.folder), str(row.summary.get(CHECKSUM_KEY))):
                 if is_in_its_folder(row):
@@ -125,7 +125,7 @@ def _check_against_folders(store: Store, rows: Sequence[RunRow]) -> tuple[list[R
     return [*found.values()], [row for row in rows if row.run not in found]
 
 
-def _find_copy_beside_database(row: RunRow, home: str) -> str | None:
+def find_copy_beside_database(row: RunRow, home: str) -> str | None:
     """Return a run's folder if it was copied to `home` along with its database, which still names the original."""
     if not home or row.folder.startswith(home + os.sep):
         return None

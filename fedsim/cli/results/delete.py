@@ -29,12 +29,13 @@ def delete(
     from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
     from fedsim.run_folder.kept_passwords import forget_addresses
+    from fedsim.run_folder.state import read_run_id
     from fedsim.run_folder.writer import RunFolder
     from fedsim.store.deletion import plan_deletion
     from fedsim.store.tags import delete_run_rows
 
     with open_database_for_writing(choose_results_database(runs, store)) as database:
-        rows, paths, kept = plan_deletion(database, runs)
+        rows, paths, kept = plan_deletion(database, runs, store)
         removed = paths if folders else {}
         for row in rows:
             typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}")
@@ -50,13 +51,17 @@ def delete(
         with ExitStack() as stack:
             # Lock all folders first, so that an active run is rejected before anything is deleted.
             locked = []
-            for real in {Path(path).resolve() for path in paths}:
+            selected = {Path(path).resolve() for path in paths}
+            for real in selected:
                 locked.append(RunFolder(real))
                 stack.callback(locked[-1].release)
             if ids:
                 delete_run_rows(database, ids)
-            for run in ids:
-                forget_addresses(run)
+            for row in rows:
+                # The original of a copy still needs its secrets.
+                original = Path(str(row.summary.get("folder") or row.folder))
+                if read_run_id(original) != row.run or original.resolve() in selected:
+                    forget_addresses(row.run)
             if folders:
                 for folder in locked:
                     folder.clear()

@@ -25,13 +25,16 @@ def tag(
     from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
     from fedsim.store import tags
+    from fedsim.store.folder_scope import list_runs_in_scope, reject_copy
     from fedsim.store.selection import RunFinder
 
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")
     tags.check_tag(word)
     with open_database_for_writing(choose_results_database([run], store)) as database:
-        ids = [row.run for row in RunFinder(database.runs()).find(run)]
+        if store is None:
+            reject_copy(database, run)
+        ids = [row.run for row in RunFinder(list_runs_in_scope(database, store)).find(run)]
         if remove:
             count = tags.remove_tag(database, ids, word)
             if not count:
