@@ -23,14 +23,12 @@ from fedsim.analysis.render.markdown import join_cells
 from fedsim.cli import COMMANDS
 from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import personalization
-from fedsim.core.behaviors import CHANGES, RELEASES
 from fedsim.core.needs import NEEDS, collect_lacks, collect_needs
 from fedsim.metrics import FACTS, METRICS, Metric
 from fedsim.optimizers.server import get_catalog as transforms
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.scenario.checks.features import FEATURES, Feature
-from fedsim.scenario.numerical_fixes import IS_AFFECTED
 from fedsim.scenario.schema import SHORTHAND_SCHEMA_TITLE, json_schema
 from fedsim.strategies import corrections
 
@@ -128,7 +126,6 @@ This page defines the processes that decide which clients take part in a round. 
 [Client sampling and availability](../how-to/client-sampling.md). For the options, see
 [`participation`](configuration/participation.md).
 """
-RELEASES_MARK = "<!-- Generated from here on by `python docs/reference.py`, from `fedsim/core/behaviors.py`. -->\n"
 METRICS_PAGE = """\
 # Metrics
 
@@ -192,7 +189,6 @@ def build_pages() -> dict[str, str]:
         "reference/participation.md": "\n".join(
             [PARTICIPATION, *(_format_group(title, members) for title, members in environment.items())]
         ),
-        "compatibility.md": _insert_releases((FOLDER / "compatibility.md").read_text()),
         "reference/metrics.md": METRICS_PAGE
         + "".join(_format_metric(metric) for name, metric in METRICS.items() if not LATER_DECILE.search(name)),
         "reference/command-line.md": _build_command_line_page(),
@@ -433,20 +429,6 @@ def _format_metric(metric: Metric) -> str:
         meaning += "; the suffixes `_p2` to `_p10` give the other deciles"
     cells = (f"`{metric.name}`", metric.display_name, metric.unit, metric.better or "", meaning, runs, ", ".join(marks))
     return f"| {' | '.join(cells)} |\n"
-
-
-def _insert_releases(page: str) -> str:
-    """Replace the end of the page with the tables of behaviors, the newest release first."""
-    page = page[: page.index(RELEASES_MARK)] + RELEASES_MARK
-    for release in reversed(RELEASES.values()):
-        changes = {name: change for name, change in CHANGES.items() if change.release == release}
-        if changes:
-            page += f"\n### Release {release}\n\n| Behavior | Name in the source | Earlier runs |\n|---|---|---|\n"
-        for name, change in changes.items():
-            outcome = "old behavior" if change.is_kept else "corrected"
-            warning = ", warning" if name in IS_AFFECTED else ""
-            page += f"| {change.sentence} | `{name}` | {outcome}{warning} |\n"
-    return page
 
 
 def _format_group(title: str, members: Mapping[str, type]) -> str:

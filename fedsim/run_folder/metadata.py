@@ -8,13 +8,12 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from fedsim.core.addresses import find_in_environment, hide_address_password, remember_password, restore_password
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import KEY
@@ -258,20 +257,6 @@ class RunMetadata:
         for place in (before, Path(os.path.normpath(moved))):
             files = [path for path in place.glob("*") if path.suffix in (".yaml", ".yml", ".json") and path.is_file()]
             yield from sorted(files, key=os.path.getmtime, reverse=True)
-
-    @property
-    def behaviors(self) -> Behaviors:
-        """The behaviors of the release that began the run."""
-        return Behaviors.of_format(self.first_format)
-
-    def apply_old_fedsim_version_defaults(self, scenario: Scenario) -> Scenario:
-        """Return the scenario with the default values of the fedsim release that started this run.
-
-        Release 0.1 never rescaled the clients' stored updates when the learning rate changed.
-        """
-        if "of" in self.scenario["memory"]:
-            return scenario
-        return replace(scenario, memory=replace(scenario.memory, of="update"))
 
     def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInputFile]) -> None:
         """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began."""

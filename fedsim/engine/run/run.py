@@ -7,12 +7,12 @@ import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.host_checks import has_portable_build, require_library
+from fedsim.backends.host_checks import require_library
 from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
@@ -48,7 +48,6 @@ from fedsim.run_folder.formats.client_values import read_client_values
 from fedsim.run_folder.formats.models import has_client_models, read_client_model, read_params
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_round_events
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import save_plugin_traceback
 from fedsim.run_folder.previous_run import (
     PreviousRun,
@@ -438,14 +437,9 @@ def open_new_run(
     data: ClientData | None = None,
     inputs: Sequence[HashedInputFile] | None = None,
     signals: StopSignals | None = None,
-    first_format: int | None = None,
-    stored_branches: MklBranches | None = None,
     **options: Any,
 ) -> Iterator[RunSession]:
-    """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it.
-
-    In a study that an earlier release began, the run takes that release's `first_format` and `stored_branches` of MKL.
-    """
+    """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
     if scenario.branch is not None:
         text = "this is the scenario of a branch, which needs its parent's state"
         raise ScenarioError(f"branch: {text}; use `fedsim resume`, or add `--set branch=null` to train from round 1")
@@ -454,19 +448,9 @@ def open_new_run(
     if options.get("destination") is None:
         check_service_token(scenario.metrics.service, scenario.metrics.token_env)
     free_finished_runs()
-    if first_format is not None and scenario.client.kernel == "auto" and has_portable_build():
-        # Only a run that began with the slow build must keep it.
-        scenario = replace(scenario, client=replace(scenario.client, began_on_pytorch=True))
-    with nullcontext() if first_format is None else loading_saved_scenario(first_format=first_format):
-        experiment = build_experiment(scenario, data, inputs)
+    experiment = build_experiment(scenario, data, inputs)
     log_warnings(experiment)
-    if stored_branches is None:
-        mkl.warn_of_missed_default()
-    else:
-        for line in explain_missed_branch(stored_branches):
-            log.warning("%s", line)
-        if stored_branches.driver is not None and mkl.uses_branch(stored_branches.driver):
-            options["mkl_branches"] = stored_branches
+    mkl.warn_of_missed_default()
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
     default = f"{slugify(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
     folder = create_run_folder(

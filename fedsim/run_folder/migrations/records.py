@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.file_formats import KEY
-from fedsim.core.run_files import SCENARIO_FILE
+from fedsim.core.run_files import CHECKPOINT_FOLDER, MANIFEST_FILE, SCENARIO_FILE, SUMMARY_FILE
 from fedsim.run_folder.migrations.releases import RELEASES
+from fedsim.run_folder.state import read_json
 
 
 def add_identity(record: dict[str, Any], folder: Path) -> None:
@@ -21,6 +22,16 @@ def add_identity(record: dict[str, Any], folder: Path) -> None:
         if header := re.match(rb"# scenario_hash: (\w+)", (folder / SCENARIO_FILE).read_bytes()):
             record["scenario_hash"] = record["scenario_hash"] or header[1].decode()
     record.setdefault("folder", (record.get("began") or [None])[-1])
+
+
+def add_mkl_branches(record: dict[str, Any], folder: Path) -> None:
+    """Up to release 0.10, only the summary and the checkpoints recorded MKL's branch, and fedsim asked for AVX2."""
+    manifests = sorted(folder.glob(f"{CHECKPOINT_FOLDER}/*/{MANIFEST_FILE}"), reverse=True)
+    machine = read_json(folder / SUMMARY_FILE).get("machine")
+    for manifest in manifests:
+        machine = machine or read_json(manifest).get("versions")
+    branch = machine.get("mkl_cbwr") if isinstance(machine, dict) else "AVX2"
+    record.setdefault("mkl_branches", {"driver": branch, "hosts": None})
 
 
 def add_results_version(record: dict[str, Any], folder: Path) -> None:

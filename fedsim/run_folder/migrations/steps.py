@@ -22,6 +22,7 @@ from fedsim.run_folder.migrations.stored_run import StoredRun
 
 RECORD_STEPS: dict[int, list[Callable[[dict[str, Any], Path], None]]] = {
     1: [records.add_identity],
+    9: [records.add_mkl_branches],
     11: [records.add_results_version],
 }
 """For .run.json without its scenario. Listing a study takes these steps, so they read no input file."""
