@@ -12,7 +12,6 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.tabular import skipped_rows
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import AUTO_DIALECT, TableFormatCandidate, TableFormatOptions, list_table_format_candidates
@@ -136,9 +135,6 @@ def read_cells(
     ------
     ReadError : the file cannot be read, has no rows, or has several sheets with the expected columns.
     """
-    keeps_text_rows = get_behaviors().keeps_text_rows
-    if not keeps_text_rows:
-        dialect = replace(dialect, text_columns=())
     has_texts = bool(dialect.text_columns)
     candidates = candidates or list_table_format_candidates(path, dialect)
     header, candidate, sample = _choose_format(path, expected, dialect, candidates)
@@ -155,7 +151,7 @@ def read_cells(
     rows = RowFilter(written, len(header.names), has_texts, candidate.is_json)
     rows.skipped[skipped_rows.ABOVE] += [line for line, row in above if not is_blank_row(row)]
 
-    if candidate.delimiter is not None and keeps_text_rows:
+    if candidate.delimiter is not None:
         body = _locate_body(path, header, candidate, sample, dialect)
         # The candidate holds a second copy of the text.
         del candidate
@@ -305,7 +301,7 @@ def _store_rows(cells: TableCells, rows: Iterable[Record], *, has_texts: bool, i
     """Store the rows by column, in chunks of joined cells. One string per cell would need ten times the memory."""
     width = len(cells.names)
     named = len(drop_trailing_empty_cells(list(cells.names)))
-    chunk_rows = _count_rows_per_chunk(width)
+    chunk_rows = max(64, _CHUNK_CELLS // width)
     chunks: list[list[str | tuple[str, ...]]] = [[] for _ in range(width)]
     lines = array("q")
     pending: list[list[str]] = []
@@ -336,10 +332,6 @@ def _store_rows(cells: TableCells, rows: Iterable[Record], *, has_texts: bool, i
     cells.lines = np.array(lines, np.int64)
 
 
-def _count_rows_per_chunk(width: int) -> int:
-    return max(64, -(-_CHUNK_CELLS // width))
-
-
 def _split_chunks(chunks: Iterable[str | tuple[str, ...]]) -> list[str]:
     cells: list[str] = []
     for chunk in chunks:
@@ -358,17 +350,10 @@ def _note_typed_cells(cells: TableCells, index: int, column: Sequence[str], firs
 
 def _count_summary_rows(cells: TableCells, expected: Sequence[str]) -> int:
     """Return the number of rows of totals or averages at the end of a table."""
-    total = len(cells.lines)
-
-    def get_last_rows(count: int) -> list[list[str]]:
-        rows = range(max(0, total - count), total)
-        return list(map(list, zip(*(column.take(rows) for column in cells.columns), strict=True)))
-
-    if not get_behaviors().skips_summary_rows:
-        last_chunk = get_last_rows((total - 1) % _count_rows_per_chunk(len(cells.names)) + 1)
-        return int(skipped_rows.has_totals_row_as_in_0_3(last_chunk))
+    last = range(len(cells.lines))[-skipped_rows.MAX_SUMMARY_ROWS :]
+    last_rows = list(map(list, zip(*(column.take(last) for column in cells.columns), strict=True)))
     labels = select_columns(cells.names, expected[0]) if len(expected) == 1 else []
-    return skipped_rows.count_summary_rows(cells.columns, get_last_rows(skipped_rows.MAX_SUMMARY_ROWS), labels)
+    return skipped_rows.count_summary_rows(cells.columns, last_rows, labels)
 
 
 def _remove_first_rows(cells: TableCells, count: int) -> list[int]:

@@ -42,13 +42,14 @@ _FINAL_WORDS = {"ns": "ns", "us": "us", "s": "s|second", "min": "min|minute", "h
 _STATED_WORDS = {"d": "day", "w": "week"}
 """The words that name a unit only in brackets or after "in". A `duration_day` may be the duration on one day."""
 _UNCLEAR_WORDS = {"m": ("min", "ms"), "months": (), "years": ()}
-_WORDS_OF_0_10 = {
+_DECIDING_WORDS = {
     "ms": "ms|millis|milliseconds",
     "s": "s|secs?|seconds",
     "min": "mins?|minutes",
     "h": "h|hrs?|hours",
     "d": "d|days",
 }
+"""The last words that decide if a name leaves the unit in doubt."""
 _NOUNS = "(?:duration|elapsed|length|session|online|played|play|watch|trip|active|usage|time|total|uptime|runtime)+"
 _KINDS_OF_HOURS = ("after", "business", "office", "opening", "peak", "working")
 _TOKEN = re.compile(r"[^\W\d_]+|\d+|[(\[{]|[)\]}]")
@@ -122,11 +123,11 @@ def find_unit(name: str) -> NamedUnit:
 
 
 def find_final_unit(name: str) -> str | None:
-    """Return the unit in a name's last word, as release 0.10 did."""
+    """Return the unit in a name's last word."""
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)
     if len(name) < 2 or not words:
         return None
-    return _match(_WORDS_OF_0_10, words[-1].lower())
+    return _match(_DECIDING_WORDS, words[-1].lower())
 
 
 def _split_name(name: str) -> list[str]:

@@ -9,7 +9,6 @@ from math import isnan
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.header import normalize_column_name
 from fedsim.tabular.row_readers import LINE, Record, format_cell
@@ -32,8 +31,7 @@ def is_json(text: str, suffixes: set[str]) -> bool:
     """Return whether a file holds JSON Lines or a JSON array."""
     if suffixes & {".jsonl", ".ndjson"} or re.match(r'\s*\{\s*"', text):
         return True
-    is_array = re.match(r'\s*\[\s*\{\s*"', text) or (".json" in suffixes and re.match(r"\s*\[", text))
-    return bool(is_array) and get_behaviors().reads_json_arrays
+    return bool(re.match(r'\s*\[\s*\{\s*"', text) or (".json" in suffixes and re.match(r"\s*\[", text)))
 
 
 def find_comment_lines(text: str) -> list[int]:
@@ -71,7 +69,7 @@ def iterate_json_records(text: str, path: Path, text_columns: Sequence[str] = ()
 
 
 def _iterate_rows(text: str, path: Path, decoder: json.JSONDecoder) -> Iterator[tuple[int, dict[str, Any] | list[Any]]]:
-    start = None if not get_behaviors().reads_json_arrays or _LINES_OF_LISTS.match(text) else _ARRAY.match(text)
+    start = None if _LINES_OF_LISTS.match(text) else _ARRAY.match(text)
     values = _iterate_array(text, start.end(), path, decoder) if start else _iterate_lines(text, path, decoder)
     for number, row in values:
         if not isinstance(row, dict | list):

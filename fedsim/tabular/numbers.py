@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Literal, cast
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.text_column import Ints, TextColumn
 
@@ -132,7 +131,7 @@ class NumberParser:
         delimiter = self._cells.delimiter
         if not has_comma:
             # Spreadsheets write semicolons where the comma is the decimal mark. Elsewhere, 1.234 is what it seems.
-            if not get_behaviors().infers_thousands_points or ("comma" not in self._marks and delimiter != ";"):
+            if "comma" not in self._marks and delimiter != ";":
                 return "point"
             if delimiter == "," and self._marks == {"comma"}:  # The other column may hold lists, such as "1,2".
                 return None

@@ -7,7 +7,6 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.tabular.errors import ReadError
 
 Record = tuple[int, list[str]]
@@ -29,11 +28,8 @@ class FloatCell(str):
 def format_cell(value: object) -> str:
     """Convert a value from JSON or a workbook to the text of a cell."""
     text = "" if value is None else str(value)
-    if not isinstance(value, float):
-        return text
-    if text[-4:-3] == "." and "e" not in text:
-        return FloatCell(text) if get_behaviors().keeps_typed_cells else f"{text}0"
-    return text
+    is_ambiguous = isinstance(value, float) and text[-4:-3] == "." and "e" not in text
+    return FloatCell(text) if is_ambiguous else text
 
 
 def is_blank_row(cells: list[str]) -> bool:

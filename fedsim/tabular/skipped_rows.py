@@ -186,15 +186,5 @@ def count_summary_rows(columns: Sequence[TextColumn], last_rows: Sequence[list[s
     return count
 
 
-def has_totals_row_as_in_0_3(last_rows: Sequence[list[str]]) -> bool:
-    """Return whether release 0.3 took the last row for totals. It looked only at the last chunk of rows."""
-    *above, last = last_rows
-    filled = [index for index, cell in enumerate(last) if cell.strip()]
-    if not filled or not _TOTAL.fullmatch(last[filled[0]]):
-        return False
-    is_new = all(row[filled[0]] != last[filled[0]] for row in above)
-    return is_new and not any(_has_letters(last[index]) for index in filled[1:])
-
-
 def _has_letters(cell: str) -> bool:
     return any(map(str.isalpha, cell))

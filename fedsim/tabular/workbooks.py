@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.row_readers import Record, format_cell
 
@@ -77,8 +76,7 @@ def read_worksheets(content: bytes, path: Path, only: str | None = None) -> dict
                     sheet.reset_dimensions()  # Some programs write a wrong size.
                     rows = enumerate(sheet.iter_rows(values_only=True), start=1)
                     sheets[sheet.title] = Worksheet([(line, list(map(_format_value, row))) for line, row in rows])
-            if get_behaviors().fills_merged_cells:
-                _add_formulas_and_merged_cells(sheets, book, content)
+            _add_formulas_and_merged_cells(sheets, book, content)
     except Exception as error:  # A damaged workbook raises errors of the zip, XML and openpyxl modules.
         raise ReadError(path, f"cannot be read as an Excel workbook: {error}") from None
     if not sheets:
@@ -88,7 +86,7 @@ def read_worksheets(content: bytes, path: Path, only: str | None = None) -> dict
 
 
 def _format_value(value: object) -> str:
-    if isinstance(value, str) and get_behaviors().keeps_typed_cells:
+    if isinstance(value, str):
         return value.replace("_x000D_", "\r")  # Excel's escape, which openpyxl leaves in place
     return format_cell(value)
 
