@@ -16,9 +16,6 @@ from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Literal
 
-from fedsim.core.behaviors import Behaviors
-from fedsim.core.config.saved_scenarios import get_first_format
-
 ClientIds = Literal["names", "positions"]
 """What the labels of a file are."""
 UNKNOWN = -1
@@ -53,9 +50,6 @@ class ClientNames:
     Attributes
     ----------
     names : the name of each position, or None if the clients have none.
-    is_stored_reading : whether the run began before release 0.6, and so reads its files by position as it did then.
-    reads_only_pairs : whether it began before release 0.7, and so ignores the further columns of an edge list.
-    reads_times_by_cell : whether it began before release 0.8, and so guesses each contact time's decimal mark alone.
     users : all users of the data, if not all of them are clients.
 
     Examples
@@ -70,25 +64,12 @@ class ClientNames:
     """
 
     names: tuple[str, ...] | None = None
-    is_stored_reading: bool = False
-    reads_only_pairs: bool = False
-    reads_times_by_cell: bool = False
     users: DataUsers | None = None
 
     @classmethod
-    def create(
-        cls, names: Sequence[str] | None = None, first_format: int | None = None, users: DataUsers | None = None
-    ) -> ClientNames:
-        """Return the names for a run that began in `first_format`, or else for the run that is being loaded."""
-        behaviors = Behaviors.of_format(first_format or get_first_format())
-        if not behaviors.matches_client_names:
-            return cls(is_stored_reading=True, reads_only_pairs=True)
-        return cls(
-            _keep_unless_positions(names),
-            reads_only_pairs=not behaviors.reads_edge_columns,
-            reads_times_by_cell=not behaviors.reads_times_in_one_format,
-            users=users if behaviors.knows_untrained_users else None,
-        )
+    def create(cls, names: Sequence[str] | None, users: DataUsers | None = None) -> ClientNames:
+        """Return the clients' names. Names that only repeat the positions count as none."""
+        return cls(_keep_unless_positions(names), users)
 
     def select(self, clients: Sequence[int]) -> ClientNames:
         """Return the names of a group, whose files number its members from 0."""

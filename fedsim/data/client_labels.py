@@ -39,7 +39,6 @@ def describe_clients(
     seed: int,
     folder: str,
     input_hash: str = "",
-    first_format: int | None = None,
     read_labels: LabelReader | None = None,
 ) -> DataEnvironment:
     """Return the environment from which a run on these data builds its participation process."""
@@ -49,7 +48,7 @@ def describe_clients(
         data.label_counts,
         folder,
         input_hash,
-        client_names=get_client_names(data, first_format),
+        client_names=get_client_names(data),
         read_labels=read_labels or LabelReader(data),
         run_seed=seed,
     )

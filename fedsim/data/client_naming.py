@@ -27,10 +27,10 @@ def naming_clients(names: ClientNames) -> Iterator[None]:
         _GIVEN_NAMES.reset(token)
 
 
-def get_client_names(data: ClientData, first_format: int | None = None) -> ClientNames:
-    """Return the names of loaded data's clients, for a run that began in `first_format`."""
+def get_client_names(data: ClientData) -> ClientNames:
+    """Return the names of loaded data's clients."""
     if not isinstance(data, Partitioned):
-        return ClientNames.create(None, first_format)
+        return ClientNames()
     names = data.names_of_clients
     users = data.data_users
     # The user's code may have regrouped the clients.
@@ -38,7 +38,7 @@ def get_client_names(data: ClientData, first_format: int | None = None) -> Clien
         names = None
     if not names and users is not None and users.clients != tuple(map(str, range(data.num_clients))):
         users = None
-    return ClientNames.create(names or None, first_format, users)
+    return ClientNames.create(names or None, users)
 
 
 def predict_client_names(config: Any, count: int) -> ClientNames | None:
@@ -54,4 +54,4 @@ def predict_client_names(config: Any, count: int) -> ClientNames | None:
         return ClientNames.create(names if len(names) == count else None)
     has_ids = isinstance(partition, Natural) or (config.dataset != "text" and read_data_traits(config).client)
     is_open = config.num_clients is None
-    return None if has_ids or is_open or config.dataset in ("femnist", "heart-disease") else ClientNames.create()
+    return None if has_ids or is_open or config.dataset in ("femnist", "heart-disease") else ClientNames()

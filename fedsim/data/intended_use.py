@@ -12,7 +12,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
 from fedsim.data.class_names import ClassName
@@ -50,7 +49,7 @@ def reading_for(use: IntendedUse) -> Iterator[None]:
 
 def allows_unknown_targets() -> bool:
     """Return whether a row may train on some of its labels."""
-    return (_use.get() or IntendedUse()).ignores_targets and get_behaviors().keeps_unknown_labels
+    return (_use.get() or IntendedUse()).ignores_targets
 
 
 def get_positive() -> ClassName | None:
@@ -61,7 +60,7 @@ def get_positive() -> ClassName | None:
 def mark_fitting_clients(num_clients: int) -> Mask | None:
     """Return the clients that may shape the preprocessing and the loss, or None if all may."""
     mark_held_out = (_use.get() or IntendedUse()).mark_held_out
-    if mark_held_out is None or not get_behaviors().fits_without_held_out_clients:
+    if mark_held_out is None:
         return None
     return ~mark_held_out(num_clients)
 

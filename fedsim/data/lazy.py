@@ -20,7 +20,6 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError, rng
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.data.example_reader import ExampleReader
 from fedsim.data.feature_shift import FeatureShift
 from fedsim.data.intended_use import list_fitting_rows
@@ -242,9 +241,7 @@ def attach_lazy_example_reader(
     if given.lacks_divisor and not (may_be_tokens and first.ndim == 1):
         raise ScenarioError(UNSCALED_BYTES)
     divisor = divisor or 1.0
-    move_channels = channels_last and (
-        first.ndim == 3 or (first.ndim == 4 and get_behaviors().moves_channels_of_volumes)
-    )
+    move_channels = channels_last and first.ndim in (3, 4)
     dtype = np.dtype(np.int64 if first.dtype == np.int64 and may_be_tokens else np.float32)
     shape = np.moveaxis(first, -1, 0).shape if move_channels else first.shape
     shape = (1, *shape) if first.ndim == 0 or given.has_added_axis else shape

@@ -13,7 +13,6 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
@@ -176,9 +175,7 @@ class Npz(DatasetConfig):
         """Read the .npz file and partition its examples among the clients."""
         raise_first_problem("data", self._check_headers(folder))
         path = resolve_path(self.path, folder)
-        column = [] if self._client_column is None else [self._client_column]
-        if column and get_behaviors().scores_own_test_examples:
-            column.append(f"{self._client_column}_test")
+        column = [] if self._client_column is None else [self._client_column, f"{self._client_column}_test"]
         arrays, names = _read_arrays(path, ["x", "y", "x_test", "y_test", *column])
         for features, *others in (["x", "y", *column[:1]], ["x_test", "y_test", *column[1:]]):
             if features in arrays:

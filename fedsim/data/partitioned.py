@@ -10,7 +10,6 @@ import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError, TargetSpec
 from fedsim.core.client_names import DataUsers
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.data import Inputs, TargetArray
 from fedsim.core.model_input_fields import InputFields
 from fedsim.core.rng import Mask
@@ -279,7 +278,7 @@ def partition_examples(
     domains : the domains of all examples, for the partition `domains`.
     kept, kept_test : which of the saved examples these are, if some were dropped. A split file counts them all.
     """
-    if kept is None or not get_behaviors().splits_saved_examples:
+    if kept is None:
         kept = np.ones(len(y), bool)
     fixed = find_indices(partition)
     roles = None
@@ -345,8 +344,7 @@ def _build_shift(division: Division, rows: Ints, num_rows: int, num_test: int, s
 def assign_test_examples(data: Partitioned, owners: Ints) -> Partitioned:
     """Record the client of each example of the global test set. `NO_CLIENT` marks an example that belongs to none."""
     owned = np.flatnonzero(owners != NO_CLIENT)
-    # A run of an earlier release goes on scoring its clients on the same examples.
-    if not len(owned) or not get_behaviors().scores_own_test_examples:
+    if not len(owned):
         return data
     order, offsets = group_examples_by_client(owners[owned], data.num_clients)
     index = owned[order], offsets

@@ -13,7 +13,6 @@ import numpy.typing as npt
 from annotated_types import Ge
 
 from fedsim.core import Examples
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.rng import derive_rng_key, draw_random_bits, draw_uniforms
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, assign_test_examples, build_partitioned_dataset
@@ -107,8 +106,7 @@ class Synthetic(DatasetConfig):
         The examples are the same in both cases.
         """
         counts = _draw_client_sizes(self, seed)
-        # A run of an earlier release goes on scoring its clients on their training examples.
-        owners = _place_test_examples(self)[0] if get_behaviors().scores_own_test_examples else None
+        owners = _place_test_examples(self)[0]
         data = SyntheticData(self, seed, counts, _generate_test_set(self, seed), test_owners=owners)
         counts.setflags(write=False)
         num_bytes = int(counts.sum()) * (4 * self.dimension + 8)

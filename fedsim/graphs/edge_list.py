@@ -23,7 +23,6 @@ HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 _ID = re.compile(r"[0-9]{1,18}(?![.,]000$)(?:[.,]0+)?|[0-9](?:\.[0-9]+)?[eE]\+?0?[0-9]")
 """A client id, perhaps written as a float, as NumPy does. 1.000 is not accepted, because it may mean a thousand."""
 _NO_CELLS = "empty or read as a comment"
-_ONE_CELL = "holding only one cell"
 NUMBER_START = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
@@ -33,17 +32,12 @@ def read_edges(
     names: ClientNames | None = None,
     ids: ClientIds | None = None,
     encoding: str | None = None,
-    *,
-    strict: bool = True,
 ) -> npt.NDArray[np.int64]:
     """Read the edges of a graph from a text file or spreadsheet, as an array with two client ids per row.
 
     A header is optional. In a text file, spaces may separate the ids, and `#` starts a comment. A line may end with
     `{}`, which networkx writes for an edge without attributes. The file must not contain edge weights, because the
     scenario's option `mixing` sets the weights with which clients average their models.
-
-    `strict=False` reads the file as leniently as fedsim 0.1 did. It ignores all columns after the second, and skips
-    lines with only one column.
 
     A user without a training row has the id UNTRAINED.
 
@@ -54,13 +48,10 @@ def read_edges(
     names = names or ClientNames()
     named = None if names.names is None or ids == "positions" else _read_named_rows(path, names, encoding)
     rows, skipped = named or _read_edge_rows(path, encoding)
-    incomplete = [] if strict else [line for line, fields in rows if len(fields) < 2]
-    if not strict:
-        rows = [(line, fields[:2]) for line, fields in rows if len(fields) >= 2]
     labels = list(dict.fromkeys(label for _, fields in rows for label in fields[:2]))
     edges = look_up_ends(path, rows, labels, names.find(labels, num_clients, ids))
-    for text in filter(None, (skipped, describe_skipped_lines({_ONE_CELL: incomplete}))):
-        warn_once(path, text)
+    if skipped:
+        warn_once(path, skipped)
     return edges
 
 

@@ -113,7 +113,7 @@ def read_listed_edges(
     rounds = None
     if round_s is not None and time is not None:
         end = table.find_column(END_TIME)
-        mark = None if names.reads_times_by_cell else find_decimal_mark(path, table, [time, end or time])
+        mark = find_decimal_mark(path, table, [time, end or time])
         rounds = _read_rounds(path, table, time, end, round_s, mark)
         used |= {time, end}
         if not rounds.any():
@@ -165,9 +165,7 @@ def _read_directions(path: Path, table: EdgeTable) -> tuple[str | None, Mask | b
     return None, table.is_directed
 
 
-def _read_rounds(
-    path: Path, table: EdgeTable, time: str, end: str | None, round_s: float, mark: DecimalMark | None
-) -> Ids:
+def _read_rounds(path: Path, table: EdgeTable, time: str, end: str | None, round_s: float, mark: DecimalMark) -> Ids:
     """Return the first and the last round of each contact. Round 0 starts with the earliest."""
     start_s = end_s = _read_seconds(path, table, time, mark)
     if end is not None:
@@ -180,7 +178,7 @@ def _read_rounds(
     return np.column_stack([first, np.maximum(first, last)]).astype(np.int64)
 
 
-def _read_seconds(path: Path, table: EdgeTable, name: str, mark: DecimalMark | None) -> Vector:
+def _read_seconds(path: Path, table: EdgeTable, name: str, mark: DecimalMark) -> Vector:
     parsed = {cell: parse_seconds(cell, mark) for cell in set(table.columns[name])}
     seconds = np.array([parsed[cell] for cell in table.columns[name]])
     _reject_cells(path, table, name, ~np.isfinite(seconds), "must be seconds, or a time such as 2024-05-03 14:30:00")

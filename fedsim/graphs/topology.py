@@ -16,7 +16,6 @@ from fedsim.core.client_names import ClientIds, ClientNames
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
-from fedsim.graphs.edge_list import read_edges
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
 from fedsim.graphs.sampled import Sampled
 from fedsim.tabular.decoding import read_bytes
@@ -315,12 +314,6 @@ def _read_edges(topology: EdgeList, count: int, names: ClientNames, folder: str,
         pairs = np.array(topology.pairs or (), np.int64).reshape(-1, 2)
         return ListedEdges.create(count, pairs, bool(topology.directed))
     path = resolve_path(topology.path, folder)
-    if names.reads_only_pairs:
-        # A stored run may have weights: release 0.1 ignored them.
-        pairs = read_edges(
-            path, count, names, topology.client_ids, topology.encoding, strict=not names.is_stored_reading
-        )
-        return ListedEdges.create(count, pairs, directed=False)
     world = EnvironmentInfo(0, count, client_names=names)
     return read_listed_edges(path, world, topology.client_ids, topology.directed, topology.round_s, topology.encoding)
 

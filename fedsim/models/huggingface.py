@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import MinLen
 
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, FOLDER_SUFFIX, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.models.config import CustomModel
 from fedsim.models.lora import Lora
 from fedsim.models.pretrained.files import (
@@ -19,7 +18,6 @@ from fedsim.models.pretrained.files import (
     check_model_folder,
     find_model_files,
     is_local_model_folder,
-    list_files_hashed_by_release_0_3,
 )
 
 if TYPE_CHECKING:
@@ -61,7 +59,6 @@ class HuggingFace(CustomModel):
     """What the saved model (params.npz) holds: only the trainable tensors, or the whole `state_dict` with the frozen
     pretrained weights."""
     snapshot: ModelFiles | None = field(default=None, repr=False, metadata={"internal": True})
-    began_before_release_0_4: bool = field(default=False, repr=False, metadata={"internal": True})
 
     training_kernel_name: ClassVar[Literal["sequential"]] = "sequential"
 
@@ -99,10 +96,7 @@ class HuggingFace(CustomModel):
         snapshot = self.locate_files(folder)
         if snapshot.commit is None:
             return {"path": {f"model{FOLDER_SUFFIX}": snapshot.folder}}
-        names = list(snapshot.files)
-        if not get_behaviors().hashes_used_model_files:
-            names = list_files_hashed_by_release_0_3(snapshot.folder, with_code=self.trust_remote_code)
-        return {"path": {f"{DOWNLOAD_PREFIX}{name}": snapshot.folder / name for name in names}}
+        return {"path": {f"{DOWNLOAD_PREFIX}{name}": snapshot.folder / name for name in snapshot.files}}
 
     def locate_files(self, folder: str = ".") -> ModelFiles:
         """Return where the model's files are on this machine, after downloading them if necessary.
@@ -124,12 +118,7 @@ class HuggingFace(CustomModel):
 
         All workers then load the same version of the model.
         """
-        return replace(
-            self,
-            init=super().resolve_files(folder).init,
-            snapshot=self.locate_files(folder),
-            began_before_release_0_4=self.began_before_release_0_4 or not get_behaviors().follows_model_conventions,
-        )
+        return replace(self, init=super().resolve_files(folder).init, snapshot=self.locate_files(folder))
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Load the pretrained model, which maps token ids or images to logits per example or per token."""

@@ -55,7 +55,6 @@ class VirtualClock:
     jitter: float = 0.0
     target_cohort_size: int | None = None
     quotas: tuple[tuple[Mask, int], ...] = ()
-    draws_lots: bool = True
 
     @property
     def can_drop_clients(self) -> bool:
@@ -147,7 +146,7 @@ class VirtualClock:
         return RoundArrivals(invited[accepted], invited[~in_time], invited[in_time & ~accepted], seconds)
 
     def _draw_lots(self, round: int, invited: Ids) -> Vector | Ids:
-        if self.over_selection == 1 or not self.draws_lots:
+        if self.over_selection == 1:
             return invited
         return draw_uniforms(derive_rng_key(self.seed, "devices.ties", round), invited)
 

@@ -14,7 +14,6 @@ from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation.clock import VirtualClock
@@ -191,7 +190,7 @@ def build_process_and_clock(
     # A file of saved participants therefore lists all invited clients.
     if devices is None:
         return participation.process(world), None
-    clock = replace(devices.build_clock(world), draws_lots=get_behaviors().draws_lots_for_ties)
+    clock = devices.build_clock(world)
     participation, clock = invite_more(participation, devices, clock, world)
     return participation.process(world), clock
 
@@ -209,7 +208,7 @@ def invite_more(
             raise ScenarioError(f"devices.invite: is too large: the server would invite {text}")
         participation = _set_size(participation, invited)
         clock = replace(clock, target_cohort_size=size)
-    elif isinstance(participation, Groups) and get_behaviors().invites_within_groups:
+    elif isinstance(participation, Groups):
         participation, clock = _invite_within_groups(participation, devices, clock, world)
     return participation, clock
 

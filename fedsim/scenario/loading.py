@@ -366,7 +366,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
     tree, search = search_space.extract_hyperparameter_search(tree, report) if "sweep" in tree.entries else (tree, None)
     resolved, history = resolve_references(tree, written.history, report)
     values, _ = validate_section_keys(resolved, known, (), root_location, report, complete=raw.complete)
-    if not is_loading_saved_scenario() and (empty := list(find_null_groups(tree, raw.history, overridden=False))):
+    if empty := list(find_null_groups(tree, raw.history, overridden=False)):
         report.problems += empty
         values["groups"] = INVALID
     valid = {key: value for key, value in values.items() if value is not INVALID}
@@ -375,8 +375,8 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
             if name not in values and not spec.required:
                 valid[name] = spec.factory() if spec.factory else spec.default
     valid["folder"] = os.path.normpath(report.folder)
-    for path, message in check_sections_are_compatible(valid):
-        if not is_loading_saved_scenario():
+    if not is_loading_saved_scenario():
+        for path, message in check_sections_are_compatible(valid):
             report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
     if isinstance(seeds := valid.get("seeds"), tuple) and len(set(seeds)) < len(seeds):
         report.add_problem(tree.entries["seeds"].node.location, ("seeds",), "lists a seed twice; remove the duplicate")

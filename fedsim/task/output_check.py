@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.plugins.errors import PluginError
 from fedsim.task.loss import Loss
 from fedsim.task.losses.dice import DiceLoss
@@ -33,7 +32,7 @@ def compute_checked_losses(scorer: Scorer, output: Tensor, y: Tensor, model_name
     """Return each example's loss, or raise TaskMismatchError with the reason why there is none."""
     loss = scorer.loss
     problem = f"model.name: {model_name}: the loss {loss.kind} cannot compare {describe_shapes(output, y)}"
-    if not is_loading_saved_scenario() and (reason := _explain_misread_outputs(scorer, output, y)):
+    if reason := _explain_misread_outputs(scorer, output, y):
         raise TaskMismatchError(f"{problem}: {reason}")
     try:
         losses = loss.compute_per_example(output, y)
@@ -100,7 +99,7 @@ def require_independent_examples(loss: Loss, losses: Tensor, output: Tensor, y: 
 def require_fitting_metrics(scorer: Scorer, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> None:
     """Raise TaskMismatchError if a built-in metric cannot read the outputs."""
     for index, metric in enumerate(metrics):
-        if not scorer.fits(metric, output, y) and not is_loading_saved_scenario():
+        if not scorer.fits(metric, output, y):
             advice = _WRONG_ORDER if _is_permuted(output, y) else "choose another metric"
             raise TaskMismatchError(
                 f"task.metrics.{index}: {metric.name} cannot compare {describe_shapes(output, y)}; {advice}"

@@ -14,7 +14,7 @@ from fedsim.task.pytorch_losses import find_pytorch_loss
 
 SomeLoss = TypeVar("SomeLoss", bound=Loss)
 
-CARRIED = "_outputs", "_stated_kind", "_keeps_reduction"
+CARRIED = "_outputs", "_stated_kind"
 """The attributes that a run gives its copy of a loss. They are no options, so they enter no hash."""
 _MEANINGS: dict[OutputKind, Meaning] = {
     "classes": "class",

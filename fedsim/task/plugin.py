@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast, get_args
 import numpy as np
 
 from fedsim.core import FedsimError, TargetSpec
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import (
     ExtensionPoint,
@@ -98,10 +97,6 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         pytorch = find_pytorch_loss(self)
         return vars(self).get("_stated_kind", "any") if pytorch is None else pytorch.output_kind
 
-    def mark_stored_run(self: Any) -> None:
-        if not get_behaviors().translates_unreduced_losses:
-            vars(self)["_keeps_reduction"] = True
-
     def reduce_with_carried_facts(self: Any) -> tuple[Any, ...]:
         function, arguments, state = PluginConfig.__reduce__(self)
         return function, arguments, (state or {}) | {name: vars(self)[name] for name in CARRIED if name in vars(self)}
@@ -132,7 +127,6 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         "compute_per_example": compute_per_example,
         "call": _make_property_reporting_user_errors(create_loss, plugin_ref, "call"),
         "hash_internal_state": hash_internal_state,
-        "__post_init__": mark_stored_run,
         "__reduce__": reduce_with_carried_facts,
         "_pytorch_loss": property(read_pytorch_loss),
         "model_output_kind": property(read_output_kind),

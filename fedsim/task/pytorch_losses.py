@@ -158,8 +158,7 @@ class PytorchLoss:
 
 def find_pytorch_loss(loss: Loss | None) -> PytorchLoss | None:
     """Return the PyTorch loss that a custom loss wraps, if any."""
-    found: PytorchLoss | None = getattr(loss, "_pytorch_loss", None)
-    return None if found is not None and found.is_unreduced and "_keeps_reduction" in vars(loss) else found
+    return getattr(loss, "_pytorch_loss", None)
 
 
 def find_target_kind(loss: Loss) -> OutputKind:

@@ -14,7 +14,6 @@ import fedsim
 from fedsim.cli.results.report import report
 from fedsim.clients.personal.private_tensor_selection import find_head_and_norm_tensors
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules.building import build_parameter_layout
 from fedsim.scenario import from_dict
@@ -87,8 +86,6 @@ def test_each_client_gets_its_examples_of_a_given_test_set(write):
     for client, rows in enumerate(read_client_tests(data)):
         assert rows.y[0].tolist() == [client] * (client == TEST).sum()
         np.testing.assert_array_equal(rows.x[0], np.asarray(data.test.x)[data.test.y == client])
-    with loading_saved_scenario(first_format=2):
-        assert build_experiment(scenario).data.own_test is None
 
 
 @pytest.mark.parametrize("write", [write_leaf, write_folders])
@@ -137,8 +134,6 @@ def test_a_synthetic_client_is_scored_on_the_test_examples_of_its_distribution(m
     assert final["client_accuracy_mean"] == pytest.approx(final["test_accuracy"])
     assert from_dict(keys | {"pooled": True}).load_data().own_test.num_examples.tolist() == [30]
     assert from_dict(keys | {"validation": 0.25}).load_data().own_test.num_examples.tolist() == [2, 2, 2]
-    with loading_saved_scenario(first_format=2):
-        assert build_experiment(from_dict(keys)).data.own_test is None
 
 
 def test_client_ids_of_the_wrong_length_are_rejected():
@@ -210,12 +205,10 @@ def test_the_head_is_the_layer_that_gives_the_outputs(normalize_output, layers):
     assert module.training
 
 
-def test_only_a_run_of_an_earlier_release_keeps_the_head_that_was_declared_last():
+def test_the_head_is_the_layer_that_runs_last():
     keys = {"data": {"dataset": "digits", "clients": 3}, "personal": {"method": "fedper"}}
     scenario = from_dict(BASE | keys | {"model": {"name": f"{__name__}:Late"}})
     assert build_experiment(scenario).trainer.segments.private_names == {"out.weight", "out.bias"}
-    with loading_saved_scenario(first_format=2):
-        assert build_experiment(scenario).trainer.segments.private_names == {"unused.weight", "unused.bias"}
 
 
 @pytest.mark.slow

@@ -1,13 +1,11 @@
-"""Small files that release 0.3 read in another way. Each function writes into the current folder and returns `data`."""
+"""Small files that are easily misread. Each function writes into the current folder and returns `data`."""
 
-import csv
 import hashlib
 import json
 from pathlib import Path
 
 import numpy as np
 import openpyxl
-import pandas as pd
 from PIL import Image
 
 SHEET = [
@@ -34,18 +32,10 @@ def write_images(images, **keys):
     return {"dataset": "image_folder", "path": "d", "size": 8, "crop": "none", "flip": False, "normalise": None, **keys}
 
 
-def merged_cells():
-    return write_workbook(SHEET, ["B2:B11", "B12:B21", "B22:B31"])
-
-
 def uncomputed_formulas():
     return write_workbook(
         [*SHEET[:20], *([site, f"=C{k}*2", *rest] for k, (site, _, *rest) in enumerate(SHEET[20:], 21))]
     )
-
-
-def average_row():
-    return write_workbook([*SHEET, ["Average", 37.5, 39.125, 0.5]])
 
 
 def stray_quotes():
@@ -54,41 +44,8 @@ def stray_quotes():
     return {"dataset": "table", "path": "t.tsv", "label": "y", "features": ["a"], "clients": 2}
 
 
-def texts_in_csv():
-    with open("t.csv", "w", newline="") as file:
-        rows = [["# one", " two"], ["a, b", " c"], ["d\r\ne", "f"]] * 4
-        csv.writer(file).writerows([["q", "a"], *rows, ["sum", "5"]])
-    return {"dataset": "table", "path": "t.csv", "prompt": "q", "response": "a", "clients": 2}
-
-
-def values_in_json():
-    Path("t.jsonl").write_text((json.dumps({"q": [{"role": "user"}], "a": 0.125, "site": 1.125}) + "\n") * 10)
-    return {"dataset": "table", "path": "t.jsonl", "prompt": "q", "response": "a", "client": "site"}
-
-
-def lists_in_parquet():
-    pd.DataFrame({"q": [[{"role": "user"}]] * 10}).to_parquet("t.parquet")
-    return {"dataset": "table", "path": "t.parquet", "text": "q", "clients": 2}
-
-
 def ten_bit_images():
     return write_images({f"c{k % 2}/{k}.png": np.uint16(RAMP * (k + 7)) for k in range(10)}, clients=2)
-
-
-def strokes():
-    black = np.zeros((8, 8, 3))
-    return write_images(
-        {f"c{k % 2}/{k}.png": np.uint8(np.dstack([black, 6 * k < RAMP]) * 255) for k in range(10)}, clients=2
-    )
-
-
-def numbered_and_capitalized_folders():
-    folders = ["2/cat", "2/dog", "10/Cat", "10/Dog"]
-    return write_images({f"{folders[k % 4]}/{k}.png": np.uint8(RAMP + k) for k in range(20)})
-
-
-def split_folders():
-    return write_images({f"{['Training', 'Testing'][k // 10]}/c{k % 2}/{k}.png": np.uint8(RAMP + k) for k in range(20)})
 
 
 def fingerprint(data):

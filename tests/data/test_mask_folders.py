@@ -8,9 +8,7 @@ from PIL import Image
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from tests.task.helpers import Pixels
 
 IMAGES = np.random.default_rng(0).integers(0, 256, (12, 3, 8, 8), np.uint8)
@@ -145,13 +143,9 @@ def test_bad_folders_name_the_file(tmp_path, caplog):
         make(tmp_path, {"clients": 2, "partition": {"kind": "dirichlet", "alpha": 1}})
 
 
-def test_the_folders_are_classes_on_request_and_in_a_stored_run(tmp_path):
+def test_the_folders_are_classes_on_request(tmp_path):
     write(tmp_path, LABELS)
     assert make(tmp_path, {"clients": 2, "masks": False}).load_data().values.tolist() == ["images", "masks"]
-    scenario = make(tmp_path, {"clients": 2})
-    with loading_saved_scenario(first_format=4):
-        assert scenario.load_data().values.tolist() == ["images", "masks"]
-    assert describe_numerical_fixes(scenario, 4)
 
 
 @pytest.mark.slow

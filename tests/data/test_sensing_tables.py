@@ -10,8 +10,6 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import FORMATS
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.reading import table_parsing
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.experiment.task_choice import TaskChoice
@@ -183,14 +181,12 @@ def test_empty_labels_train_like_those_that_are_written_as_unknown(users):
     )
 
 
-def test_unknown_labels_cost_their_rows_under_drop_without_the_key_and_in_stored_runs(users):
+def test_unknown_labels_cost_their_rows_under_drop_and_without_the_key(users):
     users[2][LABELS[0]] = np.nan
     assert load(users, UNKNOWN, label=LABELS).num_clients == 6
     assert load(users, UNKNOWN, label=LABELS, missing="drop").num_clients == 5
     assert load(users, label=LABELS).num_clients == 5
     assert "ignore_index" in warn(users, label=LABELS)
-    with loading_saved_scenario(first_format=FORMATS["0.11"]):
-        assert load(users, UNKNOWN, label=LABELS).num_clients == 5
 
 
 def test_dropped_rows_name_their_users(users):
@@ -210,24 +206,20 @@ def test_held_out_users_shape_nothing(keys, users):
     found = load(users, HELD_OUT, **keys).describe_preprocessing()
     training = [frame for frame, is_held_out in zip(users, IS_HELD_OUT, strict=True) if not is_held_out]
     assert found["mean"][0] == pytest.approx(pd.concat(frame[:40] for frame in training)["acc:mean"].mean())
-    with loading_saved_scenario(first_format=FORMATS["0.11"]):
-        assert load(users, HELD_OUT, **keys).describe_preprocessing() == load(users, **keys).describe_preprocessing()
     for file in Path("users").iterdir():
         file.unlink()
     alone = load(training, **keys).describe_preprocessing()
     assert [found[key] for key in ("mean", "std", "features")] == [alone[key] for key in ("mean", "std", "features")]
 
 
-@pytest.mark.parametrize("release", ["0.11", "0.12"])
 @pytest.mark.parametrize(("kind", "key"), [("cross_entropy", "class_weights"), ("bce", "pos_weight")])
-def test_held_out_users_shape_balanced_weights_only_in_stored_runs(kind, key, release, users):
+def test_held_out_users_shape_no_balanced_weights(kind, key, users):
     for frame, is_held_out in zip(users, IS_HELD_OUT, strict=True):
         frame["walks"] = (frame.index < (36 if is_held_out else 8)).astype(int)
     sections = HELD_OUT | {"task": {"loss": {"kind": kind, key: "balanced"}}}
-    with loading_saved_scenario(first_format=FORMATS[release]):
-        scenario = from_dict(describe(users, sections, label="walks", features=SENSORS))
-        choice = TaskChoice(scenario, scenario.load_data())
-    share = (4 * 8 + 2 * 36) / 240 if release == "0.11" else 8 / 40
+    scenario = from_dict(describe(users, sections, label="walks", features=SENSORS))
+    choice = TaskChoice(scenario, scenario.load_data())
+    share = 8 / 40
     expected = [(1 - share) / share] if kind == "bce" else [0.5 / (1 - share), 0.5 / share]
     assert getattr(choice.loss, key) == pytest.approx(expected)
 

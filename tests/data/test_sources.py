@@ -187,7 +187,6 @@ class InterruptingHandler(BaseHTTPRequestHandler):
 
 
 def test_an_interrupted_download_is_resumed(cache: Path) -> None:
-    (cache / ".small-ab12cd_3").mkdir(parents=True)  # left by a killed process of an earlier version
     with ThreadingHTTPServer(("127.0.0.1", 0), InterruptingHandler) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         source = small((sys.executable, "-c", RESUMING_DOWNLOADER, f"http://127.0.0.1:{server.server_port}/"))

@@ -9,9 +9,7 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 SPLIT = {"kind": "indices", "path": "split.json"}
 TRAIN, TEST = [[0, 1, 2], [10, 11]], [[3], [12, 13]]
@@ -90,17 +88,6 @@ def test_an_index_counts_the_examples_as_they_were_saved(tmp_path, kind):
     table = {"dataset": "table", "path": "t.csv", "label": "y", "missing": "drop"}
     scenario = build(tmp_path, TRAIN, table if kind == "table" else {}, y=np.where(ROWS == 1, -100, ROWS % 2))
     assert list_rows(scenario.load_data()) == [[0, 2], [10, 11]]
-    with loading_saved_scenario(first_format=4):
-        assert list_rows(scenario.load_data()) == [[0, 2, 3], [11, 12]]
-    assert describe_numerical_fixes(scenario, 4)
-
-
-def test_a_stored_run_keeps_clients_called_train_and_test(tmp_path):
-    with loading_saved_scenario(first_format=4):
-        scenario = build(tmp_path, {"train": TRAIN[0], "test": TRAIN[1]})
-        assert list_rows(scenario.load_data()) == TRAIN
-    assert describe_numerical_fixes(scenario, 4)
-    assert not describe_numerical_fixes(build(tmp_path, TRAIN), 4)
 
 
 def test_an_edited_copy_of_a_dataset_is_told_from_the_original(tmp_path, monkeypatch, capsys):

@@ -14,13 +14,9 @@ import pytest
 
 import fedsim
 from fedsim.cli.scenario.validate import validate
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
-from fedsim.data.reading.targets import convert_targets_to_classes_or_floats
 from fedsim.data.table import Table
-from fedsim.data.text import Text
 from fedsim.scenario import from_dict
-from fedsim.study.inspection.verify import verify
 
 SCENARIO = {
     "name": "table",
@@ -199,17 +195,6 @@ def test_a_run_warns_about_one_hot_arrays() -> None:
         assert [notice["kind"] for notice in store.notices(run.id)] == ["data"]
 
 
-def test_token_targets_that_are_padded_with_the_ignore_index_stay_numbers_in_a_run_of_an_old_release() -> None:
-    y = np.array([[1, 2, -100], [3, -100, -100]])
-    with loading_saved_scenario():
-        assert (
-            convert_targets_to_classes_or_floats("data", y, None).num_classes,
-            convert_targets_to_classes_or_floats("data", y, None).masked,
-        ) == (4, True)
-    with loading_saved_scenario(old_release=True):
-        assert convert_targets_to_classes_or_floats("data", y, None).num_classes == 0
-
-
 def test_codes_that_mix_numbers_and_text_are_a_text_column() -> None:
     write(x=X, ticket=[f"PC {k}" if k % 4 == 0 else k for k in range(20)], y=[0, 1] * 10)
     assert "ticket" in warnings_of(table(), "features")
@@ -222,24 +207,6 @@ def test_codes_that_mix_numbers_and_text_are_a_text_column() -> None:
 def test_the_number_of_categories_is_limited(count: int, keys: list[str]) -> None:
     write(code=[f"c{k}" for k in range(count)], y=np.arange(count) % 2)
     assert error_keys(table(features=("code",))) == keys
-
-
-@pytest.mark.slow
-def test_a_stored_run_keeps_the_reading_of_its_release() -> None:
-    write(x=X, site=["1.1", "1.10", "2.5", "2.5"] * 5, y=["a", "a ", "b", "b"] * 5)
-    data = {"dataset": "table", "path": "t.csv", "label": "y", "client": "site"}
-    scenario = SCENARIO | {"data": data, "checkpoint": {"every": 1}}
-    with loading_saved_scenario(old_release=True):
-        old, longer = fedsim.run(scenario, out="old"), fedsim.run(scenario | {"rounds": 3}, out="longer")
-    note = json.loads(Path("old/.run.json").read_text())
-    Path("old/.run.json").write_text(json.dumps({key: note[key] for key in note if "format" not in key}))
-    new = fedsim.run(scenario, out="new")
-    assert (old.summary["clients"], new.summary["clients"]) == (2, 3)
-    assert fedsim.resume("old", rounds=3).summary["params_sha256"] == longer.summary["params_sha256"]
-    assert [verify(folder).differences for folder in ("old", "new")] == [(), ()]
-    Path("t.txt").write_text("abc" * 20, encoding="utf-8-sig")
-    with loading_saved_scenario(old_release=True):
-        assert Text(path="t.txt", window=4, clients=1).load(1).num_classes == 4
 
 
 @pytest.mark.slow

@@ -78,11 +78,10 @@ def test_title_comment_and_header_lines_are_skipped(tmp_path: Path) -> None:
         ("# ring\n0 1\n#0 2\n\n1 2\n", [("3", "1")]),
         ("Our ring\nof three\na b\n0 1\n1 2\n", [("2", "1")]),
         ("source,target\n0,1\nsource,target\n1,2\n", [("1", "3")]),
-        ("0 1\n2\n1 2\n", [("1", "2")]),
     ],
-    ids=["trailing blank", "header", "comments", "titles", "repeated header", "one cell"],
+    ids=["trailing blank", "header", "comments", "titles", "repeated header"],
 )
 def test_skipped_rows_are_counted_once(tmp_path, caplog, text, counts):
     for _ in range(2):
-        assert read_edges(write(tmp_path, text), 3, strict=False).tolist() == [[0, 1], [1, 2]]
+        assert read_edges(write(tmp_path, text), 3).tolist() == [[0, 1], [1, 2]]
     assert re.findall(r"skipped rows: (\d+) .*line (\d+)", caplog.text) == counts

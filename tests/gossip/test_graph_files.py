@@ -9,7 +9,6 @@ from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientNames
 from fedsim.graphs.topology import EdgeList
 from fedsim.scenario import from_dict
-from fedsim.scenario.misread_inputs import misread_directed_edges
 from tests.combinations.cases import change
 from tests.gossip.test_specification import QUADRATIC
 
@@ -191,15 +190,6 @@ def test_faulty_file_is_rejected(text, options, pattern, file):
     file.write_text(text)
     with pytest.raises(ScenarioError, match=pattern):
         read_arcs(file, **options)
-
-
-def test_stored_run_keeps_its_reading(file):
-    file.write_text(CYCLE)
-    assert [len(read_arcs(file, names=ClientNames.create(first_format=k))) for k in (4, 5, 6)] == [6, 6, 3]
-    scenario = from_dict(change(QUADRATIC, {"strategy.topology": {"kind": "edges", "path": str(file)}}))
-    assert misread_directed_edges(scenario)
-    file.write_text(CONTACTS)
-    assert not misread_directed_edges(scenario)
 
 
 @pytest.mark.parametrize(

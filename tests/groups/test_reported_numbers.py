@@ -7,7 +7,6 @@ import pytest
 
 import fedsim
 from fedsim.core import Dot, LinearSum, Rule
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from fedsim.scenario.checks.warnings import find_warnings
@@ -147,8 +146,6 @@ def attend(groups, rounds, **devices):
 def test_invite_keeps_its_count_beside_a_group(change):
     groups = {"few": {"size": 2} | change, "rest": {}}
     assert {len(one.participants) for one in attend(groups, 9, jitter=0.3)} == {10}
-    with loading_saved_scenario(first_format=6):
-        assert max(len(one.participants) for one in attend(groups, 9, jitter=0.3)) <= 8
 
 
 def test_a_group_with_its_own_size_keeps_it_and_the_round_waits_for_it():

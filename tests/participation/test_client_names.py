@@ -9,10 +9,8 @@ from PIL import Image
 
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 COUNT, ROUNDS = 5, 6
 TABLE = {"dataset": "table", "path": "data.csv", "label": "y", "client": "site"}
@@ -147,25 +145,11 @@ def test_a_trace_with_names_can_be_fitted(tmp_path):
     assert main(["participation", *arguments]) == 0
 
 
-@pytest.mark.parametrize(("label", "is_affected"), [(1, True), (0, False)])
-def test_a_stored_run_keeps_its_reading_and_is_flagged_only_if_that_was_wrong(tmp_path, caplog, label, is_affected):
-    scenario = prepare_trace(tmp_path, [1, 2, 3, 4], label)
-    with loading_saved_scenario(first_format=4):
-        experiment = build_experiment(scenario)
-    assert experiment.process.cohort(1).tolist() == [label]
-    assert scenario.participation.process(experiment.environment_info).cohort(1).tolist() == [label]
-    assert bool(describe_numerical_fixes(scenario, 4)) == is_affected
-    assert "client_ids" not in caplog.text
-
-
-def test_a_stored_run_keeps_its_matrix(tmp_path):
+def test_a_matrix_may_have_a_header_without_a_column_of_names(tmp_path):
     (tmp_path / "m.csv").write_text("r1,r2,r3\n1,1,1\n0,0,1\n0,1,0\n")
     sections = {"data": {"dataset": "digits", "clients": 3}, "participation": {"kind": "schedule", "file": "m.csv"}}
     scenario = load(tmp_path, **sections)
     assert build_experiment(scenario).process.cohort(1).tolist() == [0]
-    with loading_saved_scenario(first_format=4):
-        assert build_experiment(scenario).process.cohort(1).tolist() == [0, 2]
-    assert describe_numerical_fixes(scenario, 4)
 
 
 def test_a_misspelled_name_in_an_edge_list_is_not_blamed_on_connectivity(tmp_path):

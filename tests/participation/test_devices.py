@@ -67,11 +67,10 @@ def test_over_selection_ends_round_with_fastest_replies() -> None:
     assert arrived.seconds == 2.0
 
 
-@pytest.mark.parametrize(("draws_lots", "shares"), [(True, [0.25] * 4), (False, [1, 0, 0, 0])])
-def test_a_lot_decides_ties_in_time_except_in_older_runs(draws_lots, shares) -> None:
-    clock = VirtualClock(1, np.ones(4), np.ones(4), np.ones(4), over_selection=4.0, draws_lots=draws_lots)
+def test_a_lot_decides_ties_in_time() -> None:
+    clock = VirtualClock(1, np.ones(4), np.ones(4), np.ones(4), over_selection=4.0)
     winners = [clock.simulate_client_reply_times(round, ALL, 8, 0, 0).accepted.item() for round in range(400)]
-    assert np.bincount(winners, minlength=4) / 400 == pytest.approx(shares, abs=0.07)
+    assert np.bincount(winners, minlength=4) / 400 == pytest.approx([0.25] * 4, abs=0.07)
 
 
 def test_a_deadline_and_over_selection_work_together() -> None:

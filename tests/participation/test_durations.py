@@ -10,11 +10,9 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.participation.processes.trace import Trace
 from fedsim.participation.trace_fitting import sample_availability
 from fedsim.scenario import from_dict, scenario_hash
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.tabular.durations import parse_duration_texts
 from fedsim.tabular.skipped_rows import warn_once
 from tests.engine.matrix import full_except
@@ -87,8 +85,6 @@ def test_a_word_with_another_meaning_keeps_the_reading_and_warns(name, length, c
     keys = write_log(name, length)
     assert measure_first_session(replay(**keys, duration_unit="ms")) == length / 1000
     assert not caplog.text
-    with loading_saved_scenario(first_format=9):
-        assert measure_first_session(replay(**keys)) == 2 * HOUR
     assert measure_first_session(replay(**keys)) == 2 * HOUR
     assert name in caplog.text
     assert "duration_unit" in caplog.text
@@ -112,14 +108,6 @@ def test_each_file_of_a_folder_has_its_own_unit():
     Path("logs/0.csv").write_text("start,duration_min\n0,120\n")
     Path("logs/1.csv").write_text("start,Duration (h)\n0,2\n")
     assert replay("logs").end_s.tolist() == [2 * HOUR] * 2
-
-
-def test_a_stored_run_keeps_its_unit_and_is_told():
-    keys = write_log("minutes_online", 120)
-    with loading_saved_scenario(first_format=9):
-        assert measure_first_session(replay(**keys)) == 120
-    assert len(describe_numerical_fixes(from_dict(describe(**keys)), 9)) == 1
-    assert not describe_numerical_fixes(from_dict(describe(**write_log("used_min", 120))), 9)
 
 
 @pytest.mark.parametrize(

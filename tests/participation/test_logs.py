@@ -10,13 +10,11 @@ import pytest
 
 from fedsim.cli import main
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.participation import fedscale
 from fedsim.participation.departures import find_last_rounds
 from fedsim.participation.trace_fitting import sample_availability
 from fedsim.participation.traces import log
 from fedsim.scenario import from_dict, scenario_hash
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 DAY = 86_400
 BASE = {"name": "log", "rounds": 10, "model": {"name": "linear"}}
@@ -253,7 +251,7 @@ def write_office(days, workdays=5):
     return write_sessions(np.repeat(np.arange(days)[:, None] % 7 < workdays, 4, axis=1), DAY)
 
 
-def test_copies_keep_the_weekend_and_a_stored_run_keeps_its_shifts(describe, caplog):
+def test_copies_keep_the_weekend(describe, caplog):
     scenario = from_dict(describe(write_office(24), 12, round_s=DAY, assign="random"))
 
     def count_online():
@@ -261,9 +259,6 @@ def test_copies_keep_the_weekend_and_a_stored_run_keeps_its_shifts(describe, cap
 
     assert count_online() == [12 if day % 7 < 5 else 0 for day in range(24)]
     assert not caplog.text
-    with loading_saved_scenario(first_format=8):
-        assert count_online()[5] > 0
-    assert len(describe_numerical_fixes(scenario, 8)) == 1
 
 
 @pytest.mark.parametrize(

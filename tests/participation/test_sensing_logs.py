@@ -11,8 +11,6 @@ import fedsim
 from benchmarks import sensing
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.behaviors import FORMATS
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.participation.traces import log
 from fedsim.scenario import find_warnings, from_dict
@@ -135,8 +133,6 @@ def test_parts_of_a_table_are_no_devices(name, caplog):
         list_cohorts(None, 12, **keys)
     assert [len(one) for one in list_cohorts(None, 12, **keys, columns={"client": "phone_id"})] == [3] * 4
     assert len(list_cohorts(None, 3, **keys, columns={"client": ""})[0]) == 3
-    with loading_saved_scenario(first_format=FORMATS["0.11"]):
-        assert len(list_cohorts(None, 3, **keys)[0]) == 3
     assert not caplog.text
 
 
@@ -255,18 +251,6 @@ def test_exact_times_in_scientific_notation_are_read(form, step_s, is_doubted, c
     expected = list_cohorts(write_heartbeats(str, step_s), 2, timeout_s=30)
     assert list_cohorts(write_heartbeats(lambda time: format(time, form), step_s), 2, timeout_s=30) == expected
     assert ("rounded" in caplog.text) == is_doubted
-
-
-@pytest.mark.slow
-def test_a_stored_run_with_rounded_times_resumes(monkeypatch):
-    scenario = describe(write_heartbeats("{:.5E}".format), 2, timeout_s=600)
-    with monkeypatch.context() as unchecked:
-        unchecked.setattr(log, "is_loading_saved_scenario", lambda: True)
-        fedsim.run(scenario, out="short")
-        whole = fedsim.run(scenario | {"rounds": 8}, out="whole").summary
-    assert fedsim.resume("short", rounds=8).summary["params_sha256"] == whole["params_sha256"]
-    with pytest.raises(ScenarioError, match="rounded"):
-        fedsim.run(scenario, out="new")
 
 
 @pytest.mark.slow

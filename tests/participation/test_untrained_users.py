@@ -9,13 +9,11 @@ import pytest
 
 import fedsim
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.client_naming import get_client_names
 from fedsim.graphs.topology import EdgeList, list_edges
 from fedsim.participation.devices import build_process_and_clock
 from fedsim.participation.named_groups import find_members
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 TABLE = {"dataset": "table", "path": "events.csv", "client": "user", "time": "time", "label": "y", "features": ["x"]}
 TRACE = {"kind": "trace", "file": "log.csv", "round_s": 10, "cycle": False}
@@ -196,20 +194,3 @@ def test_users_of_the_test_file_and_dropped_short_clients_are_known():
     save_devices(["dee", "cy", "ann"], [1, 2, 3])
     data = {"dataset": "npz", "path": "data.npz", "partition": {"kind": "natural", "column": "user"}}
     assert read_speeds(data=data) == {"ann": 3, "cy": 2}
-
-
-def test_a_stored_run_keeps_its_reading_and_is_told():
-    save_events({0: 90, 1: 0, 2: 0, 3: 0})
-    Path("log.csv").write_text("user,start,end\n0,0,10\n1,0,30\n")
-    scenario = from_dict(describe(participation=TRACE))
-
-    def find_online():
-        world, names = open_world(scenario)
-        return names[scenario.participation.process(world).cohort(2)].tolist()
-
-    assert find_online() == ["1"]
-    with loading_saved_scenario(first_format=9):
-        assert find_online() == ["2"]
-    assert len(describe_numerical_fixes(scenario, 9)) == 1
-    Path("log.csv").write_text("user,start,end\n3,0,10\n1,0,30\n")
-    assert not describe_numerical_fixes(scenario, 9)

@@ -8,9 +8,7 @@ import pandas as pd
 import pytest
 
 from fedsim.core import EnvironmentInfo, ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import dump, find_warnings, from_dict, load, override
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 
 TIMES = pd.Series(pd.date_range("2018-01-20", "2022-12-20", freq="11D"))
 UNIX = (TIMES - pd.Timestamp(0)) // pd.Timedelta(1, "s")
@@ -102,13 +100,9 @@ def test_distant_years_are_years_beside_unix_times():
     assert (years.begin_s, years.until_s) == (dates.begin_s, dates.until_s)
 
 
-def test_a_year_in_data_from_before_1970_is_a_year_unless_the_run_is_stored():
+def test_a_year_in_data_from_before_1970_is_a_year():
     save([f"{year}-06-15" for year in range(1960, 2025)])
     assert count_test_rows(2020) == 5
-    with loading_saved_scenario(first_format=9):
-        assert count_test_rows(2020) == 55
-    assert len(describe_numerical_fixes(split_at(2020), 9)) == 1
-    assert not describe_numerical_fixes(split_at("2020-01-01"), 9)
     with pytest.raises(ScenarioError, match="test_after"):
         split_at(2020.5)
 

@@ -5,11 +5,8 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.reading.table_parsing import parse_table
 from fedsim.data.table import Table
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
-from tests.sequences.helpers import scenario
 
 KEYS = {"dataset": "table", "path": "log.csv", "clients": 1, "label": "load", "window": 2}
 ORDERS = ("Ymd", "ymd", "dmY", "dmy", "mdY", "mdy", "dbY", "dby", "bdY", "ybd", "dm", "md", "bd", "Yj")
@@ -55,13 +52,10 @@ def test_a_sorted_log_keeps_its_order_or_gets_a_message(seed):
     ("format", "start", "step"),
     [("%y-%m-%d", "2023", "D"), ("%d%m%Y", "2023", "D"), ("%m.%Y", "1949", "MS"), ("%d-%b-%y", "1949", "MS")],
 )
-def test_only_a_stored_run_keeps_a_reading_that_scrambles_the_rows(format, start, step):
+def test_times_are_read_in_the_format_that_keeps_the_rows_in_order(format, start, step):
     columns = {"time": pd.date_range(start, periods=365, freq=step).strftime(format)}
     assert is_in_order(read(columns))
     assert not read(columns, time_format=format).warnings
-    with loading_saved_scenario(first_format=7):
-        assert not is_in_order(read(columns))
-    assert len(describe_numerical_fixes(scenario(KEYS | {"time": "time"}), 7)) == 1
 
 
 @pytest.mark.parametrize(

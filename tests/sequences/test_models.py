@@ -8,7 +8,6 @@ import torch
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.models.modules.quiet_vmap import quiet_vmap
 from tests.engine.matrix import full_except
 from tests.sequences.helpers import build, counting, final, npz, own, scenario, train, warnings_of, weights
@@ -94,13 +93,11 @@ def test_logits_with_the_classes_first_train_as_those_with_the_classes_last(leng
         assert final(run, "perplexity") == pytest.approx(final(expected, "perplexity"), rel=1e-3)
 
 
-def test_square_logits_are_probed_or_doubted_and_stored_runs_keep_their_axis():
+def test_square_logits_are_probed_or_doubted():
     data = next_tokens(13)
     assert build(data, own("ClassesFirst")).task.class_axis == 1
     assert not warnings_of(data, own("Tokens"))
     assert "task.class_axis" in warnings_of(data, own("FixedLength"))
-    with loading_saved_scenario(first_format=6):
-        assert build(data, own("ClassesFirst")).task.class_axis is None
 
 
 def test_labels_keep_their_numbers_only_for_a_model_with_extra_outputs():

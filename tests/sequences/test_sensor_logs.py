@@ -7,9 +7,7 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import find_warnings, load
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from fedsim.tabular import cells
 from tests.sequences.helpers import scenario
 from tests.sequences.test_table_windows import LOG, SHIPPED, contents, cut, examples_of, make_log, split_end
@@ -103,19 +101,15 @@ def test_test_rows_change_no_training_example(seed):
     assert after[3] != before[3]
 
 
-def test_a_gap_keeps_the_clients_scale_except_in_a_stored_run():
+def test_a_gap_keeps_the_clients_scale():
     log = make_log((200, 200, 200))
     keys = IMPUTE | {"normalise": "client", "scale_label": True}
-    assert not describe_numerical_fixes(scenario(keys), 7)
     log["volts"] = (log.volts + 1000 * (log.meter != "a")).mask(log.index % 50 == 9)
     log["load"] = log.load.mask(log.index % 50 == 20)
     save(log)
     saved = scenario(keys).load_data().describe_preprocessing()
     assert saved["std"][0][1] == pytest.approx(log.volts[:160].ffill().std(ddof=0), rel=1e-5)
     assert saved["label_scale"]["std"][0][0] == pytest.approx(log.load[:160].std(ddof=0))
-    with loading_saved_scenario(first_format=7):
-        assert scenario(keys).load_data().describe_preprocessing()["std"][0][1] > 100
-    assert len(describe_numerical_fixes(scenario(keys), 7)) == 1
 
 
 def test_a_missing_class_is_an_input_but_no_target():

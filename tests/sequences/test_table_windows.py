@@ -14,7 +14,6 @@ from torch import nn
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import scenario_hash
 from tests.sequences.helpers import final, scenario, train, warnings_of, weights
 
@@ -284,15 +283,12 @@ def test_rising_timestamps_get_a_warning_unless_the_split_is_chosen():
     assert "data.split_by" not in warnings_of(ROWS)
 
 
-def test_lines_may_end_in_a_semicolon_and_stored_runs_keep_their_reading():
+def test_lines_may_end_in_a_semicolon():
     log = make_log()[["meter", "load", "volts"]]
     keys = ROWS | {"features": ["volts"]}
     expected = contents(keys)
     log.to_csv("log.csv", index=False, lineterminator=";\n")
     assert contents(keys) == expected
-    log.to_csv("log.csv", index=False, lineterminator=";\n", header=False)
-    with loading_saved_scenario(first_format=6):
-        assert scenario(keys | {"columns": list(log)}).load_data().input_shape[0] > 100
 
 
 @pytest.mark.slow

@@ -14,9 +14,8 @@ from torch.nn import functional
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.outputs import Outputs
-from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
+from fedsim.engine.experiment.warnings import log_warnings
 from fedsim.participation.selectors.oort import Oort
 from fedsim.scenario import from_dict, scenario_hash
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -430,25 +429,6 @@ def test_engines_and_resumed_runs_have_equal_bits(tmp_path, quick_hosts):
     resumed = fedsim.resume(fedsim.run(scenario, rounds=1, out=tmp_path / "resumed").folder, rounds=3)
     hosts = fedsim.run(scenario, engine={"kind": "processes", "hosts": 2, "nodes": 2}, out=tmp_path / "hosts")
     assert len({(run.summary["params_sha256"], run.final["test_loss"]) for run in (serial, resumed, hosts)}) == 1
-
-
-# Runs of release 0.11. `tests/compat` has real ones.
-
-
-def test_a_stored_run_keeps_its_reading_and_says_so():
-    keys = {"model": model(2, "sigmoid"), "task": {"loss": of_probabilities}}
-    with loading_saved_scenario(first_format=10):
-        stored = build(ROWS, FLAGS, **keys)
-    start = stored.trainer.create_initial_model()
-    assert stored.evaluator.evaluate(start)["accuracy"] == stored.data.test.y.mean()
-    assert len(list_stored_run_warnings(stored)) == 1
-    assert not list_stored_run_warnings(build(ROWS, FLAGS, **keys))
-
-
-def test_a_stored_run_is_not_refused():
-    with loading_saved_scenario(first_format=10):
-        stored = build(ROWS, ILL, task={"loss": "torch.nn:BCEWithLogitsLoss"}, strategy="fedntd")
-        assert stored.hook_list.entries
 
 
 @pytest.mark.parametrize(

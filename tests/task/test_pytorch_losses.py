@@ -16,7 +16,7 @@ import fedsim
 from fedsim.clients.batches import draw_lane_batches
 from fedsim.core import FedsimError, ScenarioError, TargetSpec
 from fedsim.core.client_hooks import NO_ADJUSTMENTS
-from fedsim.engine.experiment.warnings import list_stored_run_warnings, log_warnings
+from fedsim.engine.experiment.warnings import log_warnings
 from fedsim.models.modules.input_output_hooks import remove_input_output_hooks
 from fedsim.plugins.unused_methods import explain_unused_methods
 from fedsim.task.default_loss import adapt_loss
@@ -463,8 +463,6 @@ def test_a_weighted_loss_for_each_example_keeps_its_meaning_and_says_how_it_diff
     with caplog.at_level(logging.WARNING, "fedsim"):
         log_warnings(experiment)
     assert caplog.text.count("PyTorch's mean divides") == 1
-    assert not list_stored_run_warnings(experiment)
-    assert len(list_stored_run_warnings(replace(experiment, first_format=9))) == 1
 
 
 @pytest.mark.parametrize("loss", [nn.CrossEntropyLoss(reduction="none"), nn.CrossEntropyLoss(torch.tensor(WEIGHTS))])

@@ -15,7 +15,6 @@ from pathlib import Path
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import iterate_files_in_folder
-from fedsim.core.config.saved_scenarios import get_behaviors
 
 log = logging.getLogger(__name__)
 
@@ -126,7 +125,7 @@ def iterate_image_names(directory: Path, skipped: list[str] | None = None) -> It
 def _has_wrapper_folders(directory: Path) -> bool:
     """Return whether all images lie in folders called `images` below their class, as in Tiny ImageNet."""
     paths = (name.lower().split("/") for name in iterate_image_names(directory))
-    return get_behaviors().skips_wrapper_folders and all(len(parts) > 2 and parts[-2] in _WRAPPERS for parts in paths)
+    return all(len(parts) > 2 and parts[-2] in _WRAPPERS for parts in paths)
 
 
 def list_images(key: str, directory: Path, root: str) -> ImageListing:
@@ -174,9 +173,8 @@ def name_classes(listings: Iterable[ImageListing], renamed: Mapping[str, str]) -
         log.warning("data.rename_labels: there is no class folder %r", name)
     classes = {name: renamed.get(name, name) for name in parents}
     groups = defaultdict(list)
-    if get_behaviors().merges_class_spellings:
-        for name in sorted(parents.keys() - renamed.keys()):
-            groups[unicodedata.normalize("NFKC", name).strip().casefold()].append(name)
+    for name in sorted(parents.keys() - renamed.keys()):
+        groups[unicodedata.normalize("NFKC", name).strip().casefold()].append(name)
     merged = []
     separate = []
     for folded, names in groups.items():
@@ -206,6 +204,4 @@ def sort_naturally(names: Iterable[str]) -> list[str]:
     >>> sort_naturally(["site10", "site2", "10", "9"])
     ['9', '10', 'site2', 'site10']
     """
-    if not get_behaviors().sorts_folders_by_number:
-        return sorted(set(names))
     return sorted(set(names), key=lambda name: (re.sub(r"[0-9]+", lambda number: number[0].zfill(255), name), name))

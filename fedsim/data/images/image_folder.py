@@ -15,7 +15,7 @@ from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
@@ -130,8 +130,8 @@ class ImageFolder(DatasetConfig):
 
     def has_masks(self, folder: str) -> bool:
         """Return whether the targets are masks."""
-        if self.masks is not None or not get_behaviors().detects_mask_folders:
-            return bool(self.masks)
+        if self.masks is not None:
+            return self.masks
         return has_mask_folders(self._resolve_folders(folder)["path"])
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
@@ -143,7 +143,7 @@ class ImageFolder(DatasetConfig):
         # Validating a scenario does not need Pillow.
         from fedsim.data.images.decoding import ImageReader
         from fedsim.data.images.mask_decoding import MaskReader, scan_masks
-        from fedsim.data.images.pixel_format import PixelFormat, detect_pixel_format
+        from fedsim.data.images.pixel_format import detect_pixel_format
 
         raise_first_problem("data", self.find_problems_in(folder))
         folders = self._resolve_folders(folder)
@@ -160,10 +160,7 @@ class ImageFolder(DatasetConfig):
         classes, class_of = ([""], {"": ""}) if has_masks else self._name_classes(listings, folders)
         numbered = self._partition_rows(listings, classes, class_of, str(folders["path"]), seed)
         names = [name for listing in listings for name in listing.names]
-        # The reader carries the format, because worker processes do not know which release began the run.
-        pixels = PixelFormat()
-        if get_behaviors().detects_pixel_format:
-            pixels = detect_pixel_format(root, names, self.bit_depth, self.background)
+        pixels = detect_pixel_format(root, names, self.bit_depth, self.background)
         reader = ImageReader(root, np.array(names), self.size, self.crop, self.flip, pixels, has_masks)
         data = attach_lazy_example_reader(numbered, reader, seed, divisor=255.0, normalise=self.normalise)
         if not has_masks:

@@ -29,16 +29,16 @@ _LIGHT = 224
 
 @dataclass(frozen=True)
 class PixelFormat:
-    """How pixels are converted. The defaults are those of release 0.3.
+    """How pixels are converted.
 
     Attributes
     ----------
     bit_depth : the number of bits that 16-bit grayscale files use.
-    background : the color behind transparent pixels. None ignores transparency.
+    background : the color behind transparent pixels.
     """
 
-    bit_depth: int = 16
-    background: Literal["white", "black"] | None = None
+    bit_depth: int
+    background: Literal["white", "black"]
 
     def convert_to_rgb(self, image: Image.Image) -> Image.Image:
         """Return an image in the mode RGB. Raise ValueError if its values have no known range."""
@@ -50,9 +50,7 @@ class PixelFormat:
         elif image.mode in ("I", "F"):
             raise ValueError("its pixels are signed, 32-bit or floating-point numbers, which have no fixed range")
         if image.has_transparency_data:
-            image = image.convert("RGBA")
-            if self.background is not None:
-                image = Image.alpha_composite(Image.new("RGBA", image.size, self.background), image)
+            image = Image.alpha_composite(Image.new("RGBA", image.size, self.background), image.convert("RGBA"))
         return image if image.mode == "RGB" else image.convert("RGB")
 
 

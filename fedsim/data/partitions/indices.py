@@ -10,7 +10,6 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import Mask
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
@@ -154,7 +153,7 @@ class Indices(PooledDataPartition):
     def _read(self) -> Split:
         path = resolve_path(self.path, self.folder)
         try:
-            return parse_split(path.read_bytes(), path, self.encoding, has_parts=get_behaviors().splits_saved_examples)
+            return parse_split(path.read_bytes(), path, self.encoding)
         except ReadError as error:
             raise ScenarioError(f"{_KEY}{error}") from None
         except OSError as error:

@@ -44,8 +44,8 @@ class Split:
 
 
 @lru_cache(maxsize=2)
-def parse_split(content: bytes, path: Path, encoding: str | None = None, *, has_parts: bool = True) -> Split:
-    """Parse a file's content, or raise ValueError or ReadError. Without `has_parts`, train and test are clients.
+def parse_split(content: bytes, path: Path, encoding: str | None = None) -> Split:
+    """Parse a file's content, or raise ValueError or ReadError.
 
     >>> split = parse_split(b"{'Oslo': {'train': array([0, 3]), 'test': [1]}}", Path("split.txt"))
     >>> split.train, split.test
@@ -53,7 +53,7 @@ def parse_split(content: bytes, path: Path, encoding: str | None = None, *, has_
     """
     split = Split()
     seen = set()
-    for client, part, value in _list_entries(_parse_value(content, path, encoding), has_parts=has_parts):
+    for client, part, value in _list_entries(_parse_value(content, path, encoding)):
         owner = f"the key {part}" if client is None else f"client {client}"
         if (client, part) in seen:
             raise ValueError(f"{owner} is listed twice; join its lists")
@@ -79,10 +79,10 @@ def parse_split(content: bytes, path: Path, encoding: str | None = None, *, has_
     return split
 
 
-def _list_entries(parsed: Any, *, has_parts: bool) -> Iterator[tuple[str | None, str, Any]]:
+def _list_entries(parsed: Any) -> Iterator[tuple[str | None, str, Any]]:
     """Yield (client, part, indices). The client is None for a part that is not divided among the clients."""
     for key, value in _list_pairs(parsed):
-        part = _name_part(key) if has_parts else None
+        part = _name_part(key)
         if part is None and isinstance(value, tuple):
             for inner, indices in value:
                 if (inner_part := _name_part(str(inner))) is None:

@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.client_names import DataUsers
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.class_names import is_positive_first, swap_labels
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
@@ -310,7 +310,7 @@ def check_array_shapes_and_dtypes(
 def find_unscaled_pixel_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
     """Yield a (scenario key, error message) pair if the features are uint8, which requires `data.divide_by`."""
     stored = [name for name in ("x", "x_test") if name in arrays and arrays[name].dtype == np.uint8]
-    if stored and not is_loading_saved_scenario():
+    if stored:
         text = f"{source}: found uint8 values in {' and '.join(stored)}; write `divide_by: 255` to train on numbers in"
         yield "divide_by", f"{text} [0, 1], or `divide_by: 1` to train on 0 to 255 as they are"
 
@@ -383,7 +383,7 @@ def _check_labels(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Itera
 
 
 def _has_test_client_ids(arrays: Mapping[str, Array | ArrayHeader], column: str) -> bool:
-    return f"{column}_test" in arrays and "y_test" in arrays and get_behaviors().scores_own_test_examples
+    return f"{column}_test" in arrays and "y_test" in arrays
 
 
 def _check_client_ids(arrays: Mapping[str, Array | ArrayHeader], name: str, labels: str, source: str) -> Iterator[str]:

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import MAX_LISTED_NAMES, join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
@@ -138,7 +138,6 @@ class TableParser:
             written_time=self._written_time,
             test_only_users=self._list_test_only_users(client, test_clients),
             label_columns=tuple(main.names[index] for index in label_indices),
-            has_final_semicolons=any(file.has_final_semicolons for file in self.files),
         )
         rows = np.flatnonzero(keep)
         if order is not None:
@@ -292,11 +291,7 @@ class TableParser:
 
     def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:
         main, *others = self.files
-        if (
-            not others
-            or len(find_matching_columns(others[0].names, client.name)) != 1
-            or not get_behaviors().scores_own_test_examples
-        ):
+        if not others or len(find_matching_columns(others[0].names, client.name)) != 1:
             return None
         ids, test_ids = np.split(self._read_ids(find_column(main, client.name, "client")), [main.num_rows])
         known = dict(zip(ids.tolist(), client.values.tolist(), strict=True))
@@ -645,8 +640,6 @@ class TableParser:
             return ""
         if any(not np.isin(one.values[~np.isnan(one.values)], (0, 1)).all() for one in labels):
             return ""
-        if not get_behaviors().keeps_unknown_labels:
-            return "; under `task.ignore_index`, a new run would train such rows on their known labels"
         other_policy = " and `data.missing: impute`" if self.missing == "drop" else ""
         return f"; to train a row on its known labels, set `task.ignore_index: -1`{other_policy}"
 

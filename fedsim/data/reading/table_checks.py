@@ -9,7 +9,6 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
@@ -139,19 +138,18 @@ def _find_text_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
 def find_file_problems(config: TableOptions, folder: str) -> Iterator[tuple[str, str]]:
     """Read the files, and yield why they cannot be used."""
     try:
-        if not is_loading_saved_scenario():
-            table = parse_table(config, folder)
-            if config.test_after is not None and table.times is not None:
-                mark_rows_from(config.test_after, table)
-            if config.clients is None and find_client_column(config, folder) is None:
-                yield "clients", _NEEDS_CLIENTS
+        table = parse_table(config, folder)
+        if config.test_after is not None and table.times is not None:
+            mark_rows_from(config.test_after, table)
+        if config.clients is None and find_client_column(config, folder) is None:
+            yield "clients", _NEEDS_CLIENTS
     except ColumnError as error:
         yield error.key, error.message
 
 
 def find_unscaled_pixels(config: TableOptions, folder: str) -> Iterator[tuple[str, str]]:
     """Yield an error if the features look like pixels from 0 to 255."""
-    if config.divide_by is not None or config.normalise is not None or is_loading_saved_scenario():
+    if config.divide_by is not None or config.normalise is not None:
         return
     try:
         columns = [

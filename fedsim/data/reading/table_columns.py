@@ -97,7 +97,6 @@ class ParsedTable:
     more_labels : the further columns of a target that has several, such as the time of an event.
     ticks : if the rows have been sorted by time, a rising number for each that skips a value at a break.
     sorted_by : an undeclared column of timestamps that follows the order of the rows, and whether it rises.
-    has_final_semicolons : whether the lines of a file end in a number and a semicolon.
     recordings : if the rows have been sorted by time, the rising number of the recording of each.
     time_format, time_steps : how the times were read, and `RowOrder.steps`.
     times : each row's time, if a column gives it.
@@ -118,7 +117,6 @@ class ParsedTable:
     more_labels: tuple[LabelColumn, ...] = ()
     ticks: Ints | None = None
     sorted_by: tuple[str, bool] | None = None
-    has_final_semicolons: bool = False
     recordings: Ints | None = None
     time_format: str | None = None
     time_steps: tuple[float, ...] = ()

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric_column
 from fedsim.tabular.cells import find_matching_columns, read_cells, select_columns
 from fedsim.tabular.errors import ReadError
@@ -18,8 +17,7 @@ from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.header import normalize_column_name, strip_and_normalize_unicode
 from fedsim.tabular.json_rows import format_text_cell
 from fedsim.tabular.numbers import DecimalMark, NumberParser
-from fedsim.tabular.parquet import is_parquet as is_parquet
-from fedsim.tabular.parquet import read_frame
+from fedsim.tabular.parquet import is_parquet, read_frame
 from fedsim.tabular.table_column import TableColumn as TableColumn
 from fedsim.tabular.table_column import has_final_semicolons, parse_text_column, strip_final_semicolons
 from fedsim.tabular.text_column import TextColumn
@@ -49,7 +47,6 @@ class TableFile:
     lines: Any = None
     warnings: tuple[tuple[str | None, str], ...] = ()
     header_hint: str = ""
-    has_final_semicolons: bool = False
 
     def describe_row(self, row: int) -> str:
         """Return the file and the line (or row number) of a table row, for an error message."""
@@ -72,14 +69,13 @@ def open_table(
     """
     if is_parquet(path):
         return _open_parquet(path, [label, *features, *([client] if client else [])])
-    cells = read_cells(path, [label], dialect, row_names=True, units=get_behaviors().skips_rows_of_units)
+    cells = read_cells(path, [label], dialect, row_names=True, units=True)
     if select_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
         for row, count in cells.irregular.items():
             if count > len(cells.names):
                 message = f"has {count} cells, but there are {len(cells.names)} columns; quote cells with a delimiter"
                 raise ReadError(path, message, int(cells.lines[row]))
-    has_semicolons = not dialect.text_columns and has_final_semicolons(cells)
-    if has_semicolons and get_behaviors().strips_final_semicolons:
+    if not dialect.text_columns and has_final_semicolons(cells):
         strip_final_semicolons(cells, [label, client, *features])
     names = tuple(name or f"{UNNAMED_COLUMN_PREFIX}{index}" for index, name in enumerate(cells.names))
     parser = NumberParser(cells, decimal, find_matching_columns(names, client) if client else ())
@@ -89,9 +85,7 @@ def open_table(
         advice = "set `data.quoting: true` if quotes enclose cells, or `false` if they are part of the text"
         warnings.append(("quoting", f"{path}: {cells.quote_warning}; {advice}"))
     count = len(cells.lines)
-    return TableFile(
-        path, names, count, column, cells.get_column, cells.lines, tuple(warnings), cells.header_hint, has_semicolons
-    )
+    return TableFile(path, names, count, column, cells.get_column, cells.lines, tuple(warnings), cells.header_hint)
 
 
 def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
@@ -104,7 +98,7 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
     def texts(index: int) -> list[str]:
         # pandas turns lists into arrays, and whole numbers with gaps into floats.
         stored = parquet.ParquetFile(path).read([frame.columns[index]])
-        if not get_behaviors().keeps_typed_cells or stored.num_columns != 1:  # A range index is not stored as a column.
+        if stored.num_columns != 1:  # A range index is not stored as a column.
             return file.cells(index)
         values = stored.column(0)
         is_float = pyarrow.types.is_floating(values.type)  # A float32 would gain digits as a Python float.

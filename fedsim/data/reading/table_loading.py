@@ -12,14 +12,12 @@ import numpy as np
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
-from fedsim.data.reading.legacy_table_reader import read_table_as_in_version_0_2
+from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY
 from fedsim.data.reading.normalization import normalize_data
 from fedsim.data.reading.table_columns import (
     ColumnError,
@@ -47,7 +45,6 @@ from fedsim.data.reading.table_parsing import (
     has_one_hot_label,
     has_pooled_split,
     is_forecast,
-    list_labels,
     list_named_features,
     parse_table,
     splits_by_time,
@@ -75,8 +72,6 @@ def load_table(
     config: TableOptions, seed: int, folder: str, answers: str | None, validation: float | None
 ) -> Partitioned:
     """Return the examples. The fraction `validation` replaces the test set before rows are scaled and cut."""
-    if not get_behaviors().compares_cells_as_written:
-        return _load_as_release_0_2(config, seed, folder)
     whole = parse_table(config, folder)
     uncache_if_large(whole)
     table, split = split_table(config, whole, seed, folder, answers, validation)
@@ -276,17 +271,23 @@ def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str,
         check_client_count(config, len(np.unique(arrays[CLIENT_ID_ARRAY][chosen_rows[0]])))
     elif client is not None and config.test_path is None:
         _require_a_tested_client(arrays[CLIENT_ID_ARRAY], config.test_fraction)
-    split = _partition_rows(
-        config,
+    has_owners = config.window is not None or find_client_column(config, folder) is not None
+    pooled = partition_arrays(
         arrays,
-        seed,
-        folder,
+        str(resolve_path(config.path, folder)),
+        clients=config.clients,
+        partition=Natural(column=CLIENT_ID_ARRAY) if has_owners else config.partition,
+        time_gap=config.gap if splits_by_time(config) else None,
+        test_fraction=config.test_fraction,
+        split_seed=config.test_split_seed,
+        seed=seed,
         is_regression=is_regression,
         class_names=texts,
         divisor=1.0,
         recordings=recordings,
         chosen_rows=chosen_rows,
     )
+    split = hold_out_client_test_sets(pooled, config.test_per_client, seed)
     if client is None or table.client is None or table.client.texts is None:
         return split
     client_names = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values[split.order]))
@@ -305,24 +306,6 @@ def _choose_labels(label: LabelColumn, answers: str | None, *, is_regression: bo
     if label.means is not None and (is_regression or answers == "numbers" or _is_regression(label, answers)):
         return label.means
     return label.values
-
-
-def _partition_rows(
-    config: TableOptions, arrays: dict[str, Any], seed: int, folder: str, **options: Any
-) -> Partitioned:
-    has_owners = config.window is not None or find_client_column(config, folder) is not None
-    pooled = partition_arrays(
-        arrays,
-        str(resolve_path(config.path, folder)),
-        clients=config.clients,
-        partition=Natural(column=CLIENT_ID_ARRAY) if has_owners else config.partition,
-        time_gap=config.gap if splits_by_time(config) else None,
-        test_fraction=config.test_fraction,
-        split_seed=config.test_split_seed,
-        seed=seed,
-        **options,
-    )
-    return hold_out_client_test_sets(pooled, config.test_per_client, seed)
 
 
 def predicts_numbers(config: TableOptions, table: ParsedTable, answers: str | None) -> bool:
@@ -351,16 +334,3 @@ def _is_regression(label: LabelColumn, answers: str | None) -> bool:
     if answers is not None:
         return answers != "classes"
     return not has_few_distinct_values(len(np.unique(label.values)), len(label.values))
-
-
-def _load_as_release_0_2(config: TableOptions, seed: int, folder: str) -> Partitioned:
-    columns = ColumnNames(list_labels(config)[0], list_named_features(config) or None, config.client)
-    arrays, is_regression = read_table_as_in_version_0_2(resolve_path(config.path, folder), columns)
-    texts = None
-    if arrays["y"].dtype.kind == "U":
-        texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
-    data = _partition_rows(
-        config, arrays, seed, folder, is_regression=is_regression, class_names=texts, divisor=config.divide_by or 1.0
-    )
-    assert config.normalise != "client"
-    return normalize_data(data, config.normalise)

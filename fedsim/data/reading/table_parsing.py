@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.intended_use import allows_unknown_targets
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.reading.column_parser import TableParser
@@ -63,7 +63,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or texts),
     )
     hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in paths for path in members[key]]
-    identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario(), get_behaviors()))
+    identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario()))
     table = _last_parsed.get(identity)
     if table is None:
         _last_parsed.clear()
@@ -167,7 +167,7 @@ def choose_repeated_times(config: TableOptions) -> RepeatedTimes:
 
 def carries_readings(config: TableOptions) -> bool:
     """Return whether gaps are filled with the last reading."""
-    return config.window is not None and config.missing == "impute" and get_behaviors().carries_readings_forward
+    return config.window is not None and config.missing == "impute"
 
 
 def is_forecast(config: TableOptions) -> bool:

@@ -11,11 +11,9 @@ from itertools import compress
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.rng import Mask, create_generator
 from fedsim.data.partitioned import Partitioned, assign_test_examples
 from fedsim.data.partitions.assignment import NO_CLIENT
-from fedsim.data.reading.legacy_times import read_written_time_as_in_0_10
 from fedsim.data.reading.table_columns import ColumnError, Ints, ParsedTable
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import splits_by_time
@@ -67,10 +65,7 @@ def mark_rows_from(test_after: float | str, table: ParsedTable) -> Mask:
     span = f"the data span {describe_time(table.times.min(), table)} to {describe_time(table.times.max(), table)}"
     scale = TimeScale(table.time_format or NUMBER, table.times.min(), table.times.max())
     try:
-        if get_behaviors().reads_times_like_column:
-            start = read_written_time(test_after, scale)
-        else:
-            start = read_written_time_as_in_0_10(test_after, scale.format)
+        start = read_written_time(test_after, scale)
     except TimeError as error:
         raise ColumnError("test_after", f"{error}; {span}") from None
     is_test = table.times >= start

@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import get_behaviors
-from fedsim.data.reading.legacy_times import read_times_as_in_0_8
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.numbers import Vector
@@ -38,12 +36,9 @@ def read_times(
     columns: Sequence[TableColumn], format: str | None, recordings: Ints, describe_row: Callable[[int], str]
 ) -> Times:
     """Return dates in seconds or numbers as they are, and perhaps a warning. Raise TimeError if they are unreadable."""
-    from fedsim.tabular.times import CycleError, TimeError, Times, find_jump_back, parse_times
+    from fedsim.tabular.times import CycleError, TimeError, find_jump_back, parse_times
 
     first, *others = columns
-    is_legacy = not others and not get_behaviors().checks_order_of_times
-    if is_legacy and (values := read_times_as_in_0_8(first, format)) is not None:
-        return Times(values, format or "")
     cells, known = join_time_columns(columns, format) if others else (first.cells.to_arrow(), format)
     numbers = None if others or first.is_text.all() else first.values
     try:

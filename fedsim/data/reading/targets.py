@@ -15,7 +15,6 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.data import TargetArray
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data.lazy_masks import LazyMasks
@@ -79,10 +78,7 @@ def convert_targets_to_classes_or_floats(
         if min(int(part.min(initial=0)) for part in integers) >= 0:
             classes = 1 + max(int(part.max(initial=0)) for part in integers)
             return TrainingTargets(integers[0], integers[1] if others else None, classes)
-        if (
-            all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in integers)
-            and get_behaviors().ignores_masked_targets
-        ):
+        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in integers):
             for name, part in zip(parts, integers, strict=True):
                 if part.max() < 0:
                     raise ScenarioError(
@@ -101,7 +97,7 @@ def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """
     filtered = dict(arrays)
     labels = {name: y for name in ("y", "y_test") if (y := arrays.get(name)) is not None}
-    if not get_behaviors().ignores_masked_targets or any(y.ndim != 1 or y.dtype.kind != "i" for y in labels.values()):
+    if any(y.ndim != 1 or y.dtype.kind != "i" for y in labels.values()):
         return filtered
     if any(((y < 0) & (y != IGNORE_INDEX)).any() for y in labels.values()):  # Then -100 is a number like the others.
         return filtered

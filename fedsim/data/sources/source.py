@@ -169,8 +169,6 @@ class Source:
         """
         parent = self.folder.parent
         parent.mkdir(parents=True, exist_ok=True)
-        for leftover in parent.glob(f".{self.name}-{'?' * 8}"):  # Killed processes of release 0.1 left these behind.
-            shutil.rmtree(leftover, ignore_errors=True)
         staging = parent / f".{self.name}-part"
         staging.mkdir(exist_ok=True)
         descriptor = os.open(staging, os.O_RDONLY)

@@ -31,7 +31,7 @@ def build_environment_info(
     """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)
-    return describe_clients(data, scenario.seed, scenario.folder, content, first_format, read_labels)
+    return describe_clients(data, scenario.seed, scenario.folder, content, read_labels)
 
 
 def build_availability(

@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE
 from fedsim.core import ClientData, FedsimError, Layout, Population, Rule, ScenarioError, TargetSpec
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
-from fedsim.core.config.saved_scenarios import get_behaviors, get_first_format, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import get_first_format, is_loading_saved_scenario
 from fedsim.core.contracts import Parameters, Vector
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import Partitioned
@@ -247,10 +247,9 @@ def _assemble_experiment(
     work = apply_group_lengths(scenario.client, scenario.groups, membership)
     # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else count_local_steps(work, data)
-    population = Population(data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, work)
-    # In the checkpoints of an earlier release, the rule's state covers the held-out clients too.
-    if get_behaviors().hides_held_out_clients:
-        population = replace(population, held_out=held_out)
+    population = Population(
+        data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, work, held_out=held_out
+    )
     if attackers is not None:
         population = replace(population, attackers=attackers)
     check_robust_rule(scenario, population, process)
@@ -279,7 +278,6 @@ def _assemble_experiment(
         clock,
         inputs,
         server_examples=server_examples,
-        began_before_release_0_6=not get_behaviors().reports_sampling_variance,
         first_format=get_first_format(),
         membership=membership,
         branch=branch,

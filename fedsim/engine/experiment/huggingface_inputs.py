@@ -11,7 +11,6 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyArray, LazyData
@@ -21,7 +20,6 @@ from fedsim.engine.experiment.huggingface_labels import match_labels_to_head
 from fedsim.engine.experiment.model_inputs import cast_features
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.pretrained.inspection import ModelTraits, inspect_model
-from fedsim.models.pretrained.legacy_tokenizing import TextEncoderOfRelease03
 from fedsim.models.pretrained.loading import find_pad_id, load_config
 from fedsim.models.pretrained.tokenizing import TextEncoder
 from fedsim.task import Loss
@@ -39,11 +37,11 @@ def prepare_data_for_huggingface_model(model: HuggingFace, data: Partitioned, lo
     ------
     ScenarioError : the data does not suit the model's head, vocabulary or length limit.
     """
-    traits = None if model.began_before_release_0_4 else inspect_model(model)
+    traits = inspect_model(model)
     data = _convert_inputs(model, data)
-    if traits is not None and model.head == "sequence_classification":
+    if model.head == "sequence_classification":
         data = _pad_for_classifier(data, traits)
-    if traits is not None and traits.output_names is not None:
+    if traits.output_names is not None:
         data = match_labels_to_head(data, traits.output_names, loss)
     return data
 
@@ -93,7 +91,7 @@ def _pad_for_classifier(data: Partitioned, traits: ModelTraits) -> Partitioned:
 
 
 def _tokenize_text_dataset(model: HuggingFace, data: UntokenizedTextData, pad_id: int) -> Partitioned:
-    encoder = (TextEncoderOfRelease03 if model.began_before_release_0_4 else TextEncoder)(model, data.max_length)
+    encoder = TextEncoder(model, data.max_length)
     if model.head == "causal_lm":
         tokens = encoder.encode_language_model_inputs(data.texts)
     else:
@@ -140,7 +138,7 @@ def _check_token_types(model: HuggingFace, data: Partitioned, config: Any) -> No
     fields = data.input_fields
     # A config.json may hold keys that its architecture does not read.
     count = config.type_vocab_size if "type_vocab_size" in inspect.signature(type(config)).parameters else 0
-    if not count or fields is None or "token_type_ids" not in fields.columns or is_loading_saved_scenario():
+    if not count or fields is None or "token_type_ids" not in fields.columns:
         return
     for x in (data.x,) if data.test is None else (data.x, data.test.x):
         types = x[:, fields.columns["token_type_ids"]]
@@ -154,7 +152,7 @@ def _check_token_types(model: HuggingFace, data: Partitioned, config: Any) -> No
 
 def _check_end_tokens(model: HuggingFace, data: Partitioned, end: int | None) -> None:
     """BART's and T5's classifiers read the last end token, and need equally many in all texts of a batch."""
-    if end is None or is_loading_saved_scenario():
+    if end is None:
         return
     fields = data.input_fields
     for x in (data.x,) if data.test is None else (data.x, data.test.x):

@@ -9,7 +9,6 @@ import numpy as np
 from torch import nn
 
 from fedsim.core import ClientData, FedsimError, ScenarioError, TargetSpec
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
 from fedsim.data.lazy import UNSCALED_BYTES, LazyArray, LazyData
@@ -44,7 +43,7 @@ def restore_given_inputs(scenario: Scenario, data: Partitioned) -> Partitioned:
         data = _choose_reading(scenario, data, plain, may_be_tokens=may_be_tokens)
     elif model.takes_token_ids or isinstance(model, RecurrentNetwork):
         data = cast_features(plain, np.int64) if may_be_tokens and len(plain.input_shape) == 1 else plain
-    if given.has_narrow_integers and data.x.dtype != np.int64 and not is_loading_saved_scenario():
+    if given.has_narrow_integers and data.x.dtype != np.int64:
         _reject_unscaled_pixels(scenario, data, lacks_divisor=given.lacks_divisor)
     return data
 

@@ -22,7 +22,6 @@ from fedsim.task.last_layer import LastLayer, find_last_layer, has_both_signs
 from fedsim.task.losses.dice import DiceLoss
 from fedsim.task.output_choice import Trial, decide_outputs
 from fedsim.task.outputs import attach, find_declared_scale, read_declared_outputs
-from fedsim.task.pytorch_losses import find_pytorch_loss
 from fedsim.task.whole_output import takes_whole_output
 
 _SAMPLED_TARGETS = 32
@@ -115,11 +114,3 @@ def _reads_column(loss: Loss, width: int) -> bool:
     with suppress(Exception), random_generators.restoring_generators(_CPU):
         return not torch.equal(loss.compute_per_example(output, y), loss.compute_per_example(changed, y))
     return False
-
-
-def read_as_earlier_releases(loss: Loss, outputs: Outputs) -> Outputs:
-    """Return the outputs as a stored run goes on reading them: unconverted, except under `nn.BCELoss`."""
-    pytorch = find_pytorch_loss(loss)
-    if pytorch is not None and pytorch.scale == "probabilities":
-        return outputs
-    return Outputs("numbers" if outputs.meaning == "distribution" else outputs.meaning, "linear")

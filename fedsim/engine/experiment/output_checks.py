@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from fedsim.core import ClientHooks, ScenarioError, TargetSpec
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.needs import NEEDS, collect_needs
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.scenario import Scenario
 from fedsim.scenario.client_hooks import list_all_hooks
 from fedsim.task.last_layer import adds_up_to_one
-from fedsim.task.outputs import find_declared_scale, get_outputs
 from fedsim.task.pytorch_losses import find_pytorch_loss
 from fedsim.task.scale_check import explain_contradiction
 from fedsim.task.scoring import is_built_in
@@ -20,8 +18,6 @@ from fedsim.task.scoring import is_built_in
 
 def check_outputs(choice: TaskChoice) -> None:
     """Raise ScenarioError if training would fail on the outputs, or a method would have no effect."""
-    if is_loading_saved_scenario():
-        return
     loss = choice.loss
     outputs = choice.outputs
     scenario = choice.scenario
@@ -59,22 +55,6 @@ def find_output_warnings(choice: TaskChoice) -> Iterator[tuple[str, str]]:
         if _scales_logits(method) and choice.trial.find_last_layer(choice.loss) == "log_softmax":
             cause = f"{name} scales logits, but the model ends in log_softmax, so it raises the missing classes"
             yield key, f"{cause}; remove the log_softmax, and use cross_entropy"
-
-
-def find_stored_output_warnings(choice: TaskChoice) -> Iterator[str]:
-    """Yield a warning if a stored run misreads its outputs, and its settings alone do not show that."""
-    outputs = choice.outputs
-    if outputs == get_outputs(choice.loss, TargetSpec.from_data(choice.data)):
-        return
-    is_own = find_declared_scale(choice.loss) is None
-    are_logits = outputs.scale == "logits" and outputs.meaning != "numbers"
-    if outputs.scale == "log_probabilities" and outputs.has_classes:
-        are_logits = not any(_list_logit_readers(choice.scenario))
-    if outputs.meaning == "distribution" or (is_own and not are_logits and outputs.scale != "linear"):
-        yield (
-            f"this run began before release 0.12, and does not read its outputs as {outputs.meaning} on the scale "
-            f"{outputs.scale}, so its built-in metrics and local objectives may be wrong; start a new run"
-        )
 
 
 def _explain_contradiction(choice: TaskChoice) -> str | None:

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 from fedsim.core import ClientData, Examples, ScenarioError, TargetSpec
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.data import Partitioned
 from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.seeded_client_data import SeededClientData
@@ -17,9 +16,9 @@ DataT = TypeVar("DataT", bound=ClientData)
 
 
 def apply_move_targets(scenario: Scenario, data: DataT) -> DataT:
-    """Keep the targets in place if `task.move_targets` is false, or the run began before release 0.5."""
+    """Keep the targets in place if `task.move_targets` is false."""
     is_kept = scenario.task is not None and scenario.task.move_targets is False
-    return keep_targets_in_place(data) if is_kept or not get_behaviors().moves_targets_with_images else data
+    return keep_targets_in_place(data) if is_kept else data
 
 
 def keep_targets_in_place(data: DataT) -> DataT:

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.core import ClientData, ScenarioError, TargetSpec
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.core.model_input_fields import ATTENTION_MASK, find_input_fields
 from fedsim.core.outputs import Outputs
@@ -48,7 +47,7 @@ from fedsim.engine.experiment.loss_options import (
     find_ignore_index,
     mask_label_ignored_by_loss,
 )
-from fedsim.engine.experiment.model_outputs import OutputTrial, read_as_earlier_releases
+from fedsim.engine.experiment.model_outputs import OutputTrial
 from fedsim.engine.experiment.positive_class import (
     check_positive,
     describe_positive,
@@ -78,7 +77,7 @@ from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
 from fedsim.task.masked_losses import PixelCrossEntropy
 from fedsim.task.metrics import find_builtin_metric
 from fedsim.task.output_check import TaskMismatchError, describe_shapes
-from fedsim.task.outputs import attach, get_outputs
+from fedsim.task.outputs import attach
 from fedsim.task.pytorch_losses import find_pytorch_loss, translate_loss
 from fedsim.task.scoring import Scorer
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise
@@ -173,8 +172,6 @@ class TaskChoice:
         self._notes: list[tuple[str, str]] = []
         with reading_data_for(self.scenario.task, self.scenario.evaluate.held_out, self.scenario.seed):
             self._fitting_clients = mark_fitting_clients(self.data.num_clients)
-        self._finds_class_axis = get_behaviors().finds_class_axis_of_sequences
-        self._reads_scale = get_behaviors().reads_output_scale or self._given.output_scale is not None
         self._last_layers: dict[int, LastLayer | None] = {}
         if self._given.loss is not None and find_pytorch_loss(self._given.loss) is not None:
             output = self.run_model(TokenCrossEntropy()) if self._targets.kind == "binary labels" else None
@@ -259,33 +256,18 @@ class TaskChoice:
 
     @property
     def _class_axis(self) -> ClassAxis | None:
-        if self._given.class_axis is not None or not self._finds_class_axis:
+        if self._given.class_axis is not None:
             return self._given.class_axis
         return 1 if self._sequence_class_axes == [1] else None
-
-    def find_stored_run_warnings(self) -> Iterator[str]:
-        """Yield a warning if a stored run takes the time axis of square logits for the classes, or may do so."""
-        if self._finds_class_axis or self._given.class_axis is not None or 1 not in self._sequence_class_axes:
-            return
-        output = self.run_model(self.loss)
-        if output is not None and output.shape[1] == output.shape[-1]:
-            verdict = "since" if self._sequence_class_axes == [1] else "if"
-            yield (
-                "this run began before release 0.8, and its built-in loss and metrics read the last axis of the logits "
-                f"as the classes; {verdict} the model returns (batch, classes, time), they are wrong, so start a new "
-                "run with `task.class_axis: 1`"
-            )
 
     @cached_property
     def loss(self) -> Loss:
         """The given or guessed loss, in the form that fits the targets and the model. It carries the `Outputs`."""
-        loss = self._fitted_loss
-        outputs = self.outputs if self._reads_scale else read_as_earlier_releases(loss, self.outputs)
-        return attach(loss, _outputs=outputs)
+        return attach(self._fitted_loss, _outputs=self.outputs)
 
     @cached_property
     def outputs(self) -> Outputs:
-        """What the model's outputs stand for, also if a stored run goes on reading them otherwise."""
+        """What the model's outputs stand for."""
         return self.trial.decide(self._fitted_loss, self._given)
 
     @cached_property
@@ -293,8 +275,7 @@ class TaskChoice:
         loss = self._adapt_loss()
         if isinstance(loss, Bce) and balances_positives(loss) and self._targets.num_classes <= 2:
             loss = replace(loss, pos_weight=compute_positive_weights(self.data, self._fitting_clients))
-        if self._reads_scale:
-            loss = self.trial.choose_width(loss)
+        loss = self.trial.choose_width(loss)
         if not isinstance(loss, ClassOptions) or loss.class_weights != "balanced" or self._targets.is_regression:
             return loss
         count = self._targets.num_classes
@@ -362,16 +343,12 @@ class TaskChoice:
         """The task without unset keys. Raises ScenarioError if a setting does not fit the targets."""
         self._check_keys()
         task = replace(self._given, loss=self.loss, class_axis=self._class_axis)
-        if self._meaning == "distribution":
+        if self.outputs.meaning == "distribution":
             task = self._complete_for_distributions(task)
         if self.loss.is_custom and task.metrics is None and (output := self.run_model(self.loss)) is not None:
             task = replace(task, metrics=tuple(map(find_builtin_metric, self._choose_default_metrics(output))))
         with self.explaining_guess(ScenarioError):
             return task.fill_defaults(self._targets)
-
-    @property
-    def _meaning(self) -> str:
-        return get_outputs(self.loss, self._targets).meaning
 
     def _complete_for_distributions(self, task: LearningTask) -> LearningTask:
         if task.metrics is None:
@@ -383,11 +360,8 @@ class TaskChoice:
         return task
 
     def _choose_default_metrics(self, output: Tensor) -> tuple[str, ...]:
-        if not get_behaviors().fits_metrics_to_output:
-            # A stored run keeps its columns, which followed from the targets alone.
-            return choose_default_loss(replace(self._targets, input_shape=())).default_metric_names
         y = self.trial_batch[1]
-        like = Bce() if self._meaning == "labels" else self._match_loss(output)
+        like = Bce() if self.outputs.meaning == "labels" else self._match_loss(output)
         names = self.loss.default_metric_names or like.default_metric_names
         unfit = [name for name in names if not self._scorer.fits(find_builtin_metric(name), output, y)]
         if unfit:
@@ -411,7 +385,7 @@ class TaskChoice:
                 f"task.class_axis: is for masks and tokens, but a target has shape {targets.shape}; remove this key"
             )
         size = tuple(targets.shape[axis] for axis in targets.pixel_axes or ())
-        if _crops(self.scenario) and _is_scaled(targets) and not is_loading_saved_scenario():
+        if _crops(self.scenario) and _is_scaled(targets):
             text = f"cannot crop targets of size {size} like their images of size {targets.image_size}"
             advice = "give them one size, only flip, or set `task.move_targets: false` if they are not maps"
             raise ScenarioError(f"client.augment: {text}; {advice}")
@@ -466,7 +440,7 @@ class TaskChoice:
         return f"task: {self._name_task()}, loss {self.loss.kind}{origin}{self._describe_scale()}{classes}{moves}"
 
     def _describe_scale(self) -> str:
-        scale = get_outputs(self.loss, self._targets).scale
+        scale = self.outputs.scale
         return "" if scale in ("logits", "linear") else f", output scale {scale}"
 
     def _describe_class_weights(self) -> str:
@@ -488,21 +462,21 @@ class TaskChoice:
 
     def _name_task(self) -> str:
         targets = self._targets
-        if self._meaning == "risk" or any(
+        if self.outputs.meaning == "risk" or any(
             metric.supported_output_kinds == ("risk",) for metric in self.task.metrics or ()
         ):
             return "survival"
         if self._notes:
             return "custom"
-        if self._meaning == "distribution":
+        if self.outputs.meaning == "distribution":
             return "classification with class probabilities as targets"
-        if targets.is_regression and self._meaning == "numbers":
+        if targets.is_regression and self.outputs.meaning == "numbers":
             return "regression"
         if self._scorer.reads_masks:
             return "segmentation"
         if not targets.shape:
             return "classification"
-        return "multi-label classification" if self._meaning == "labels" else "token prediction"
+        return "multi-label classification" if self.outputs.meaning == "labels" else "token prediction"
 
     def find_warnings(self) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, warning) for each doubtful reading."""
@@ -515,7 +489,7 @@ class TaskChoice:
             yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
         if doubt := self._doubt_ignore_index():
             yield "task.ignore_index", doubt
-        if text := self.explain_weights_per_example():
+        if text := self._explain_weights_per_example():
             yield "task.loss", text
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
@@ -527,7 +501,7 @@ class TaskChoice:
         if self._mover and task.move_targets is None and (doubt := self._find_doubt_about_moving()):
             yield self._mover, doubt
 
-    def explain_weights_per_example(self) -> str | None:
+    def _explain_weights_per_example(self) -> str | None:
         """Say how a custom loss differs from PyTorch's mean, if it gives each example a loss with class weights."""
         if not self._weighs_each_example():
             return None

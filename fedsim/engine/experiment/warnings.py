@@ -7,18 +7,15 @@ from collections.abc import Iterator
 
 from fedsim.attacks.backdoor import Backdoor
 from fedsim.core import ClientHooks
-from fedsim.core.behaviors import is_earlier_format
 from fedsim.data.partitions.similarity import Similarity
-from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.components import Experiment
-from fedsim.engine.experiment.output_checks import find_output_warnings, find_stored_output_warnings
+from fedsim.engine.experiment.output_checks import find_output_warnings
 from fedsim.engine.experiment.sequence_warnings import find_sequence_warnings
 from fedsim.engine.experiment.unused_parameters import find_unused_parameter_warnings
 from fedsim.plugins.extension_point import PluginConfig, is_users, warn_about_unused_methods
 from fedsim.plugins.hook_collection import BorrowedHooks
 from fedsim.scenario.checks.idle_settings import find_empty_shares, walk_scenario
 from fedsim.scenario.client_hooks import list_all_hooks
-from fedsim.task.class_options import read_class_options
 
 log = logging.getLogger("fedsim")
 
@@ -35,29 +32,6 @@ def log_warnings(experiment: Experiment) -> None:
             warn_about_unused_methods(cls, cls if has_own_role else ClientHooks)
     for key, text in (*_find_empty_shares(experiment), *_find_misread_inputs(experiment, server_side)):
         log.warning("%s: warning: %s", key, text)
-
-
-def list_stored_run_warnings(experiment: Experiment) -> list[str]:
-    """Return the faults of an earlier release that only the model reveals. `numerical_fixes` finds the others."""
-    if experiment.task is None:
-        return []
-    lines = [*experiment.task_choice.find_stored_run_warnings(), *find_stored_output_warnings(experiment.task_choice)]
-    # A run of this release was told when it began.
-    if is_earlier_format(experiment.first_format) and (text := experiment.task_choice.explain_weights_per_example()):
-        lines.append(f"task.loss {text}")
-    return lines + list(_find_old_preprocessing(experiment))
-
-
-def _find_old_preprocessing(experiment: Experiment) -> Iterator[str]:
-    scenario = experiment.scenario
-    data = read_data_traits(scenario.data)
-    options = {} if scenario.task is None else read_class_options(scenario.task.loss)
-    is_fitted = data.normalise == "channel" or data.missing == "impute" or options.get("class_weights") == "balanced"
-    if is_fitted and scenario.evaluate.held_out is not None and not experiment.behaviors.fits_without_held_out_clients:
-        yield (
-            "this run began before release 0.12, and its held-out clients shaped the scaling, the imputed values or "
-            "the class weights, so their scores may be too good; a new run leaves them out"
-        )
 
 
 def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:

@@ -27,7 +27,7 @@ class EarlyStopping:
     sent_bytes, virtual_s : the bytes sent and the simulated seconds of the whole run so far.
     finite : whether the model is free of NaN and infinity.
     is_model_counted : whether the latest value is of the current model, so that patience ignores the next one.
-        None until the first round or value; the checkpoints of release 0.1 may lack only such fields.
+        None until the first round or value.
     next_start_s : the simulated time at which the next round starts, if it may have to wait for clients.
     """
 
@@ -154,9 +154,8 @@ class StopConditions(RoundFeature):
         if record.is_finite != state.early_stopping.finite:
             state.early_stopping = replace(state.early_stopping, finite=record.is_finite)
         if self._stop is not None:
-            is_changed = record.is_changed or not self._loop.experiment.behaviors.waits_for_changed_model
             state.early_stopping = state.early_stopping.add_round(
-                self._stop, record.values, is_changed=is_changed, higher=self._higher
+                self._stop, record.values, is_changed=record.is_changed, higher=self._higher
             )
             # A run's last round is evaluated. `stop.worse_than` is checked after the evaluation.
             is_last = state.early_stopping.find_stop_reason(self._stop, higher=self._higher) is not None

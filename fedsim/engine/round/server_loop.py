@@ -137,8 +137,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         experiment = self.experiment
         if read_traits(experiment.scenario.strategy.rule).sends_one_gradient is True:
             return False
-        differs = experiment.partial_work is not None or has_unequal_steps(experiment.population)
-        return differs and experiment.behaviors.counts_local_work
+        return experiment.partial_work is not None or has_unequal_steps(experiment.population)
 
     @cached_property
     def _evaluation(self) -> ServerEvaluation:

@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 
 _SETTINGS_PATTERNS = ("*.json", "*.txt", "*.model", "*.jinja", "*.tiktoken")
-"""The small files that are always downloaded. Release 0.3 hashed them all."""
+"""The small files that are always downloaded."""
 _TEMPLATES_PATTERN = "additional_chat_templates/*.jinja"
 _TOKENIZER_PATTERNS = (
     *("tokenizer.json", "tokenizer.*.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
@@ -96,12 +96,6 @@ def find_model_files(
     if problem := next(check_model_folder(directory), None):
         raise ScenarioError(f"model.path: {problem}")
     return ModelFiles(directory)
-
-
-def list_files_hashed_by_release_0_3(directory: Path, *, with_code: bool) -> list[str]:
-    """Return the files in a snapshot of the Hugging Face cache that release 0.3 took for the model's identity."""
-    weights = [pattern for pattern in _WEIGHTS_PATTERNS if any(directory.glob(pattern))]
-    return _list_files(directory, [*_SETTINGS_PATTERNS, *weights, *(["*.py"] if with_code else [])])
 
 
 @cache  # All runs of a study use the same commit, and the hub is asked once.

@@ -63,9 +63,6 @@ class PretrainedOptions(Protocol):
     @property
     def needs_float32(self) -> bool: ...
 
-    @property
-    def began_before_release_0_4(self) -> bool: ...
-
     def locate_files(self) -> ModelFiles: ...
 
 
@@ -77,7 +74,7 @@ def load_config(model: PretrainedOptions) -> PreTrainedConfig:
     ScenarioError : the configuration cannot be read, needs remote code, or does not support the task in `model.head`.
     """
     config: PreTrainedConfig = _load_pretrained(model, "AutoConfig", "configuration")
-    if model.head == "causal_lm" and config.is_encoder_decoder and not model.began_before_release_0_4:
+    if model.head == "causal_lm" and config.is_encoder_decoder:
         raise ScenarioError(
             f"model.head: {model.path} ({config.model_type}) is an encoder-decoder model, which cannot be used for "
             "causal_lm; use a model that has only a decoder, such as GPT-2 or Llama"
@@ -111,9 +108,6 @@ def find_first_position(config: PreTrainedConfig) -> int:
 
 
 def _set_padding_token(model: PretrainedOptions, config: PreTrainedConfig) -> None:
-    if model.began_before_release_0_4:
-        config.pad_token_id = find_pad_id(config)
-        return
     tokenizer = None
     if not find_first_position(config):  # Otherwise another padding token would shift all positions.
         with suppress(ScenarioError):  # Data that is already tokenized needs no tokenizer.

@@ -15,7 +15,6 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX
 from fedsim.models.pretrained.conversations import ChatTemplate, Message, Span, count_common_start, parse_messages
 from fedsim.models.pretrained.loading import find_first_position, load_config, load_tokenizer
@@ -64,7 +63,7 @@ class TextEncoder:
     def __init__(self, model: HuggingFace, max_length: int | None) -> None:
         config = load_config(model)
         positions = _get_max_sequence_length(config.get_text_config())
-        self._counts_end_tokens = config.is_encoder_decoder and get_behaviors().spells_out_end_tokens
+        self._counts_end_tokens = config.is_encoder_decoder
         self._tokenizer = load_tokenizer(model)
         limit = min(self._tokenizer.model_max_length, positions)
         if max_length is not None and max_length > limit:

@@ -123,7 +123,7 @@ def read_schedule(
 
     A matrix's rows are matched with the clients of `world`, if it is given.
     """
-    from fedsim.participation.schedules.matrix import read_matrix, read_matrix_as_in_0_5
+    from fedsim.participation.schedules.matrix import read_matrix
 
     path = Path(path)
     if path.is_dir():
@@ -131,8 +131,7 @@ def read_schedule(
     try:
         initial_signature = read_file_size_and_timestamps(os.fspath(path))
         if _is_table(path):
-            is_stored = world is not None and world.client_names.is_stored_reading
-            available = read_matrix_as_in_0_5(path) if is_stored else read_matrix(path, world, ids, encoding)
+            available = read_matrix(path, world, ids, encoding)
             clients, rounds = available.shape
             matrix = np.packbits(available.T, axis=1)
             return SavedSchedule(rounds, clients, sha256(matrix.tobytes()).hexdigest(), matrix, path, initial_signature)

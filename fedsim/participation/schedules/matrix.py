@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import re
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,9 +11,8 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core import EnvironmentInfo, Problem, ScenarioError
+from fedsim.core import EnvironmentInfo, Problem
 from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, ClientNames, parse_whole_number
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
 from fedsim.participation.membership import NamedGroupEnvironment
@@ -141,7 +139,7 @@ def _move_labels_first(records: list[Record]) -> list[Record]:
         return records
 
     def has_labels(column: int) -> bool:
-        if _CLIENT_COLUMN.fullmatch(first[column]) and get_behaviors().detects_client_column:
+        if _CLIENT_COLUMN.fullmatch(first[column]):
             return True
         others = {cells[column] for cells in body} - {"0", "1"}
         return len(others) - _count_bits([*others]) >= max(2, len(body) - 2)
@@ -321,14 +319,3 @@ def _explain_row_count(rows: _Rows, names: ClientNames, count: int) -> str:
         return f"; add a row for {names.names[missing[0]]!r}"
     row = next(row for row, position in enumerate(positions) if position == UNKNOWN or position in positions[:row])
     return f"; remove {labels[row]!r} in line {rows.records[row][0]}"
-
-
-def read_matrix_as_in_0_5(path: Path) -> Mask:
-    """Read the matrix of a stored run. If the first cell is not 0 or 1, the first row and column hold names."""
-    reader = csv.reader(path.read_text("utf-8-sig").splitlines())
-    rows = [[cell.strip().removesuffix(".0") for cell in row] for row in reader if row]
-    if rows and rows[0][0] not in ("0", "1"):
-        rows = [cells[1:] for cells in rows[1:]]
-    if not rows or any(len(cells) != len(rows[0]) or not {*cells} <= {"0", "1"} for cells in rows):
-        raise ScenarioError(f"{path}: needs a row for each client, with 0 or 1 for each round")
-    return np.array([[cell == "1" for cell in cells] for cells in rows], bool)

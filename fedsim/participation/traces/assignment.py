@@ -8,7 +8,6 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import UNKNOWN, ClientIds, ClientMatch, ClientNames
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import create_generator
 from fedsim.participation.membership import NamedGroupEnvironment, get_file_scope
@@ -76,7 +75,7 @@ def _match_names(log: DeviceLog, names: ClientNames, count: int, ids: ClientIds 
 
 def choose_shift_unit(lengths_s: Vector) -> float:
     """Return a week if the log has at least three, and otherwise a day."""
-    return WEEK_S if lengths_s.min() >= 3 * WEEK_S and get_behaviors().shifts_copies_by_weeks else DAY_S
+    return WEEK_S if lengths_s.min() >= 3 * WEEK_S else DAY_S
 
 
 def deal_devices(lengths_s: Vector, world: EnvironmentInfo) -> tuple[Ids, Vector]:

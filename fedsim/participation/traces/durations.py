@@ -7,7 +7,6 @@ from functools import lru_cache
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 from fedsim.participation.traces.options import LogFormat
@@ -17,7 +16,6 @@ from fedsim.tabular.durations import (
     UNIT_NAMES,
     UNIT_S,
     NamedUnit,
-    find_final_unit,
     find_short_clock_unit,
     find_unit,
     format_duration,
@@ -55,11 +53,8 @@ class Durations:
 def read_durations(table: LogTable, format: LogFormat) -> Durations:
     """Read the column `duration`."""
     column = table.parse("duration")
-    if get_behaviors().finds_duration_units:
-        names = [file.cells.names[file.roles["duration"][-1]] for file in table.files]
-        units = [_choose_unit(name, _find_unit(name), format) for name in names]
-    else:
-        units = [_choose_unit(column.name, NamedUnit(find_final_unit(column.name)), format)] * len(table.files)
+    names = [file.cells.names[file.roles["duration"][-1]] for file in table.files]
+    units = [_choose_unit(name, _find_unit(name), format) for name in names]
     rows_per_file = np.diff(table.origins.ends, prepend=0)
     seconds = column.values * np.repeat([UNIT_S[one.unit] for one in units], rows_per_file)
     is_unread = np.zeros(len(seconds), bool)

@@ -9,10 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from fedsim.core import Problem, ScenarioError
-from fedsim.core.behaviors import Behaviors
+from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputFile, hash_input_file
-from fedsim.core.config.saved_scenarios import get_behaviors, is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.doubts import describe_silence
 from fedsim.participation.traces.durations import DurationUnit
@@ -60,9 +58,7 @@ class DeviceLog:
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
     """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
     content = "".join(str(file) + hash_file(file) for file in list_log_files(path))
-    log, doubts, rounding = _read_log(path.absolute(), format, content, get_behaviors())
-    if rounding is not None and not is_loading_saved_scenario():
-        raise ScenarioError([rounding])
+    log, doubts = _read_log(path.absolute(), format, content)
     for doubt in doubts:
         warn_about_reading(log.path, doubt)
     return log
@@ -77,9 +73,7 @@ def hash_file(path: Path) -> str:
 
 
 @lru_cache(maxsize=16)
-def _read_log(
-    path: Path, format: LogFormat, content: str, behaviors: Behaviors
-) -> tuple[DeviceLog, list[str], Problem | None]:
+def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, list[str]]:
     rows = read_rows(path, format)
     devices = rows.devices
     start = rows.start
@@ -113,8 +107,6 @@ def _read_log(
         end = np.append(end, first_rows)
     sessions = Sessions.merge(len(rows.names), devices, start, end)
     if not len(sessions.start_s):
-        if rows.rounding is not None:
-            raise ScenarioError([rows.rounding])
         causes = "; ".join([*rows.doubts, "check `columns`, `online` and `initially`"])
         raise ReadError(path, f"no device is online for any time; {causes}")
     row_lines = np.zeros_like(rows.devices) if path.is_dir() else rows.origins.lines
@@ -135,7 +127,7 @@ def _read_log(
         align=format.align,
         without_state=rows.without_state,
     )
-    return log, rows.doubts, rows.rounding
+    return log, rows.doubts
 
 
 def _close_sessions(rows: LogRows, end: Vector, last_s: float) -> Iterator[str]:

@@ -6,7 +6,6 @@ import string
 import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,6 @@ import numpy as np
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.client_names import parse_whole_number
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask
 from fedsim.participation.traces.alignment import find_shifts
@@ -71,8 +69,6 @@ class LogClock:
         from fedsim.tabular.times import TimeError
         from fedsim.tabular.written_times import TimeScale, read_written_time
 
-        if not get_behaviors().reads_times_like_column:
-            return self._read_bound_as_in_0_10(bound)
         last = self.origin + last_s / self.unit_s
         scale = TimeScale(self.format, self.origin, last, self.unit_s)
         try:
@@ -81,16 +77,6 @@ class LogClock:
             span = f"the log spans {self.describe(0)} to {self.describe(last_s)}"
             raise ScenarioError(f"participation.between: {error}; {span}") from None
         return float(self.to_seconds(np.array([time]))[0])
-
-    def _read_bound_as_in_0_10(self, bound: float | str) -> float:
-        if isinstance(bound, str) or self.has_dates:
-            try:
-                moment = datetime.fromisoformat(str(bound).removesuffix(".0"))
-            except ValueError:
-                text = f"must be ISO dates such as 2024-01-31T14:00, or numbers in a log of numbers, got {bound!r}"
-                raise ScenarioError(f"participation.between: {text}") from None
-            bound = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() / self.unit_s
-        return float(self.to_seconds(np.array([bound]))[0])
 
     def describe(self, seconds: float) -> str:
         """Return a time as `between` takes it."""
@@ -102,7 +88,7 @@ class LogClock:
 class LogRows:
     """The rows of a log. `end` is None unless they are sessions, and NaN where a session has no end.
 
-    `without_state` has the devices that missing values keep offline. `rounding` is an error only for new runs.
+    `without_state` has the devices that missing values keep offline.
     """
 
     names: tuple[str, ...]
@@ -115,7 +101,6 @@ class LogRows:
     doubts: list[str]
     duration_units: tuple[DurationUnit, ...]
     without_state: tuple[int, ...]
-    rounding: Problem | None
 
 
 def read_rows(path: Path, format: LogFormat) -> LogRows:
@@ -165,9 +150,9 @@ class _Reader:
             end = (start + durations.seconds).round(6)
             units = durations.units
         raise_if_file_has_problems(self.table.path, self.problems)
-        return LogRows(
-            names, devices, start, end, is_online, self.origins, clock, self.doubts, units, without_state, rounding
-        )
+        if rounding is not None:
+            raise ScenarioError([rounding])
+        return LogRows(names, devices, start, end, is_online, self.origins, clock, self.doubts, units, without_state)
 
     def _fill_starts(self, start: Vector) -> None:
         if len(rows := np.flatnonzero(np.isnan(start))):

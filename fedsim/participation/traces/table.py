@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 
 from fedsim.core import Problem
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.contracts import Ids
 from fedsim.participation.traces.columns import Roles, read_columns
 from fedsim.participation.traces.options import LogFormat
@@ -70,7 +69,7 @@ class LogTable:
         self.is_folder = path.is_dir()
         paths = list_log_files(path)
         self._is_flat = self.is_folder and paths[0].parent == path
-        may_be_parts = self._is_flat and format.columns.client != "" and get_behaviors().knows_parts_of_logs
+        may_be_parts = self._is_flat and format.columns.client != ""
         self.may_be_parts = may_be_parts and are_named_like_parts(paths)
         self.has_file_per_device = self._is_flat and not (may_be_parts and are_surely_parts(paths))
         self.files = [self._open_file(file, format) for file in paths]

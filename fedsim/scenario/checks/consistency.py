@@ -149,7 +149,7 @@ def predict_environment(
     # A missing file can be reported without the names.
     if files and all(file.exists() for file in files):
         return None
-    return EnvironmentInfo(seed, count, folder=folder, client_names=names or ClientNames.create())
+    return EnvironmentInfo(seed, count, folder=folder, client_names=names or ClientNames())
 
 
 @register_check("participation")

@@ -14,7 +14,6 @@ from typing import Any
 
 from fedsim.core import ClientHooks, LocalTrainingConfig, Rule, Strategy, TargetSpec
 from fedsim.core.client_hooks import overrides
-from fedsim.core.config.saved_scenarios import get_behaviors
 from fedsim.core.needs import has_server
 from fedsim.core.objective import Objective
 from fedsim.core.personalization import PersonalMethod
@@ -73,7 +72,7 @@ class Feature:
 
 def _lacks_class_logits(task: LearningTask | None) -> bool:
     loss = None if task is None else task.loss
-    if loss is None or (loss.is_custom and not get_behaviors().reads_output_scale):
+    if loss is None:
         return False
     return loss.model_output_kind in ("numbers", "risk") or loss.find_target_mismatch(TargetSpec((), 3)) is not None
 

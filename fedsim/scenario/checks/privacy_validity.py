@@ -7,7 +7,6 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from fedsim.core import ClientHooks, LocalTrainingConfig, Strategy
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.personalization import PersonalMethod
 from fedsim.core.privacy_kinds import read_privacy_kinds
 from fedsim.core.strategy_traits import read_traits
@@ -88,8 +87,8 @@ def _balances_classes(task: LearningTask | None) -> bool:
 
 @register_check("privacy")
 def check_accountant_is_installed(privacy: Privacy) -> ProblemIterator:
-    """Reject `accountant: pld` without its library. A stored run can be opened without it."""
-    is_needed = privacy.accountant == "pld" and privacy.delta is not None and not is_loading_saved_scenario()
+    """Reject `accountant: pld` without its library."""
+    is_needed = privacy.accountant == "pld" and privacy.delta is not None
     if is_needed and (problem := explain_missing_library()):
         yield ("privacy", "accountant"), problem
 
