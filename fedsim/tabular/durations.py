@@ -114,7 +114,7 @@ def find_unit(name: str) -> NamedUnit:
             doubted[word] = (possible,)
     if len(sure) == 1:
         return NamedUnit(next(iter(sure)))
-    last = find_final_unit(name)
+    last = _find_final_unit(name)
     if sure:
         return NamedUnit(last, next(word for unit, word in sure.items() if unit != last), tuple(sure))
     for word, units in doubted.items():
@@ -122,7 +122,7 @@ def find_unit(name: str) -> NamedUnit:
     return NamedUnit()
 
 
-def find_final_unit(name: str) -> str | None:
+def _find_final_unit(name: str) -> str | None:
     """Return the unit in a name's last word."""
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", name)
     if len(name) < 2 or not words:

@@ -43,6 +43,7 @@ NON_INPUT_FIELDS = {
     *(("LogColumns", name) for name in ("client", "start", "end", "time", "state", "duration")),
     *(("Trace", name) for name in ("online", "time_format", "between", "delimiter", "encoding", "sheet")),
     *(("StateColumns", name) for name in ("any", "all")),
+    *((name, "encoding") for name in ("Text", "Indices", "Schedule", "TableProbabilities", "Devices", "EdgeList")),
     ("Trace", "rare_classes"),
     ("Table", "exclude"),
     *(("LearningTask", name) for name in ("positive", "score")),
