@@ -7,7 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -15,7 +15,7 @@ from typing import Any
 
 from fedsim.core.addresses import find_in_environment, hide_address_password, remember_password, restore_password
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
-from fedsim.core.errors import InputsChangedError
+from fedsim.core.errors import InputsChangedError, ScenarioError
 from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import (
     METADATA_FILE,
@@ -24,7 +24,7 @@ from fedsim.core.run_files import (
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
-from fedsim.run_folder.migrations.releases import THIS_RELEASE
+from fedsim.run_folder.migrations.releases import THIS_RELEASE, find_continuing_release
 from fedsim.run_folder.migrations.steps import DAMAGE, migrate_scenario, read_stored_run
 from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
@@ -229,6 +229,18 @@ class RunMetadata:
     def began_in_earlier_release(self) -> bool:
         """Whether an earlier release began the run, or the run from which it branched."""
         return self.first_format < RUN_FORMAT.version or self.trained_by[0].release != THIS_RELEASE
+
+    @contextmanager
+    def naming_its_release(self) -> Iterator[None]:
+        """Add to the rejection of an earlier release's scenario or files which release accepts them."""
+        try:
+            yield
+        except ScenarioError as error:
+            if type(error) is not ScenarioError or not self.began_in_earlier_release:
+                raise
+            release = find_continuing_release(self.stored.record)
+            remedy = f"if the run's files are as they were, continue it with fedsim {release}"
+            raise ScenarioError(f"{error}\n{self.stored.folder}: an earlier release began it; {remedy}") from error
 
     def list_other_releases(self, after: int, last: int) -> list[str]:
         """Return the other releases that trained some of the rounds `after` + 1 to `last`."""

@@ -125,7 +125,8 @@ def read_previous_run(folder: Path) -> PreviousRun:
             f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
         ) from error
     metadata.find_passwords(folder)
-    now, inputs = load_stored_scenario(folder, metadata)
+    with metadata.naming_its_release():
+        now, inputs = load_stored_scenario(folder, metadata)
     scenario_folder = now.folder if metadata.inputs or inputs else metadata.scenario["folder"]
     try:
         settings = {**metadata.update_input_paths(now, inputs), "folder": scenario_folder}

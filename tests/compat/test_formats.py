@@ -61,7 +61,7 @@ def contents() -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in Path("runs").rglob("*") if path.suffix in (".json", ".csv", ".npz")}
 
 
-RESUME, COMPARE = "resume runs/exact --rounds 6", "compare compare.yaml --seeds 2 --parallel 1"
+RESUME, COMPARE = "resume runs/exact --rounds 6", "compare compare.yaml --seeds 2 --parallel 1 --out {}"
 
 
 @pytest.mark.parametrize(
@@ -69,6 +69,8 @@ RESUME, COMPARE = "resume runs/exact --rounds 6", "compare compare.yaml --seeds 
     [
         ("runs/exact/.run.json", RESUME),
         ("runs/exact/.run.json", "verify runs/exact"),
+        ("runs/exact/.run.json", "run runs/exact/scenario.yaml"),
+        ("runs/exact/.run.json", "branch runs/exact --set rounds=6"),
         ("runs/exact/checkpoints/round-00000004/manifest.json", RESUME),
         ("runs/exact/checkpoints/round-00000004/manifest.json", "verify runs/exact"),
         ("runs/compare-*/.study.json", COMPARE),
@@ -84,7 +86,7 @@ def test_a_newer_file_is_rejected_and_left_alone(
     path = folder / os.path.basename(file)
     path.write_text(json.dumps((json.loads(path.read_text()) if path.exists() else {}) | {"format": 99}))
     before = contents()
-    assert main(command.split()) == 2
+    assert main(command.format(*Path("runs").glob("compare-*")).split()) == 2
     assert "format 99" in capsys.readouterr().err
     assert contents() == before
 

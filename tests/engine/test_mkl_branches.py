@@ -167,7 +167,7 @@ def test_a_command_takes_the_stored_branch_against_the_users_value(expected):
 def test_a_run_of_an_earlier_release_tells_its_branch_by_its_summary_or_checkpoint(expected, removed):
     metadata = json.loads(Path("short/.run.json").read_text())
     del metadata["mkl_branches"]
-    Path("short/.run.json").write_text(json.dumps(metadata))
+    Path("short/.run.json").write_text(json.dumps(metadata | {"format": 9, "first_format": 9}))
     for name in removed:
         Path("short", name).unlink()
     assert read(fedsim.resume("short", rounds=4).folder) == expected

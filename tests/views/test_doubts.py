@@ -87,8 +87,8 @@ def test_stored_runs_of_0_7_are_marked_also_after_a_resume(unpack, capsys):
     printed = " ".join(capsys.readouterr().out.split())
     assert IGNORED_WORK in printed
     assert IGNORED_DESIGN in printed
-    summary = fedsim.resume("runs/fleet", rounds=6).summary
-    assert (summary[BIAS]["unreliable"], summary[VARIANCE]["unreliable"]) == (IGNORED_WORK, IGNORED_DESIGN)
+    (resumed,) = RunSet(None, read_run_folders([fedsim.resume("runs/fleet", rounds=6).folder])).runs
+    assert (resumed.doubts[BIAS], resumed.doubts[VARIANCE]) == (IGNORED_WORK, IGNORED_DESIGN)
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ from fedsim.metrics.setting_doubts import (
     list_kinds,
 )
 from fedsim.metrics.summary_types import Summary
+from fedsim.run_folder.migrations.releases import FORMATS, RELEASES
 
 _CHANGES_COHORT = re.compile(r"(.+\.)?participation\.(.+\.)?(select|modulate)\..+|devices\.deadline_s|privacy\.budget")
 _INDEPENDENT = {"full", "bernoulli", "markov", "cyclic", "groups", "all_of"}
@@ -94,7 +95,9 @@ def _doubt_sample(signature: frozenset[tuple[str, str]]) -> str | None:
 
 def _infer_before_release_0_8(summary: Summary, signature: frozenset[tuple[str, str]]) -> dict[str, str]:
     match summary:
-        case {"objective_tv": _} | {"strategy": "gossip"}:
+        case {"strategy": "gossip"}:
+            return {}
+        case {"objective_tv": _} if not _began_before_release_0_8(summary):
             return {}
         case {"engine": {"kind": "deployment"}}:
             doubts = {SAMPLING_VARIANCE: UNDECLARED}
@@ -107,6 +110,14 @@ def _infer_before_release_0_8(summary: Summary, signature: frozenset[tuple[str, 
     if "mean" not in get_section(summary):
         doubts.pop(SAMPLING_VARIANCE, None)
     return doubts
+
+
+def _began_before_release_0_8(summary: Summary) -> bool:
+    """A resumed run goes on from the sums of its earlier rounds."""
+    match summary:
+        case {"trained_by": [{"release": str(releases)}, *_]}:
+            return releases.split()[0] in ("0.1", *(RELEASES[number] for number in range(1, FORMATS["0.8"])))
+    return False
 
 
 @lru_cache(maxsize=1_000)

@@ -91,7 +91,7 @@ class Parent:
             metrics=MetricsConfig(),
             checkpoint=CheckpointConfig(every=self.round),
         )
-        with loading_saved_scenario():
+        with loading_saved_scenario(), self.run.metadata.naming_its_release():
             return build_experiment(scenario, None, self.run.inputs, branch=self.run.branch)
 
     def fetch_checkpoint(

@@ -560,7 +560,7 @@ def open_existing_run(
             return
         require_cuda_if_requested(scenario.engine)
         require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
-        with loading_saved_scenario():
+        with loading_saved_scenario(), previous.metadata.naming_its_release():
             experiment = build_experiment(scenario, data, previous.inputs, branch=previous.branch)
         require_same_reading(previous.metadata, experiment)
         require_free_names(folder.path, folder.user_files, list_optional_files(experiment))

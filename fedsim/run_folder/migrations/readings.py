@@ -35,7 +35,11 @@ def recover_reading(stored: StoredRun, now: Mapping[str, Any]) -> dict[str, Any]
     if stored.began_before("0.4") and stored.record["scenario"]["data"]["dataset"] == "image_folder":
         # Folders were ordered as text, so 10 came before 2.
         record |= {key: sorted(now[key]) for key in ("classes", "clients") if now[key]}
-    return record | saved
+    record |= saved
+    model = now.get("model")
+    if model and record["classes"] and model["outputs"] == model["num_classes"] == len(now["classes"] or ()):
+        record["model"] = model | dict.fromkeys(("outputs", "num_classes"), len(record["classes"]))
+    return record
 
 
 def list_changed_readings(stored: StoredRun, now: Mapping[str, Any], num_examples: Ids) -> Iterator[str]:

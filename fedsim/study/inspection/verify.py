@@ -159,7 +159,7 @@ def _rerun_rounds_and_compare(
         out.mkdir()
         copy_rounds(folder, out, first.round)
         run_folder = RunFolder(out)
-        with loading_saved_scenario():
+        with loading_saved_scenario(), past.metadata.naming_its_release():
             experiment = build_experiment(scenario, None, past.inputs, branch=past.branch)
         warnings = check_frozen_weights(folder, past.frozen_weights, experiment, "start a new run with `fedsim run`")
         try:

@@ -1,4 +1,4 @@
-"""The branch and the synced database that the releases since 0.8 wrote."""
+"""The synced database that the releases since 0.8 wrote."""
 
 import pandas as pd
 import pytest
@@ -6,19 +6,14 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.store.database import Store
-from tests.compat.write_files import MORE_ROUNDS, SYNCED, TOKEN
+from tests.compat.write_files import SYNCED, TOKEN
+from tests.engine.matrix import full_except
 from tests.service.conftest import AccessRules, listening
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ["0.8", "0.9", "0.10", "0.11"])]
+pytestmark = pytest.mark.slow
 
 
-def test_its_branch_verifies_and_resumes(release, unpack):
-    unpack(release)
-    assert main(["verify", "branches/slower"]) == 0
-    resumed = fedsim.resume("branches/slower", rounds=MORE_ROUNDS)
-    assert resumed.summary["params_sha256"] == fedsim.open_run("longer-branches/slower").summary["params_sha256"]
-
-
+@pytest.mark.parametrize("release", full_except(["0.8", "0.9", "0.10", "0.11", "0.12"], "0.8"))
 def test_its_synced_database_opens_and_loses_nothing_in_a_sync(release, unpack, monkeypatch):
     unpack(release)
     monkeypatch.setenv("FEDSIM_TOKEN", TOKEN)

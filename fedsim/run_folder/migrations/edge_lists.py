@@ -1,0 +1,21 @@
+"""Edge lists whose further columns earlier releases ignored."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fedsim.run_folder.migrations.stored_run import StoredRun
+
+
+def keep_plain_edges(scenario: dict[str, Any], stored: StoredRun) -> None:
+    """Up to release 0.6, every edge went both ways. Release 0.1 also accepted weights, which it did not use."""
+    topology = scenario["strategy"].get("topology")
+    if not stored.began_before("0.7") or not isinstance(topology, dict) or topology.get("kind") != "edges":
+        return
+    topology["directed"] = False
+    # A later release has recorded the file as an input, which the run must keep.
+    for path in stored.find_inputs("strategy.topology.path") if stored.record["inputs"] is None else ():
+        lines = (line.partition("#")[0] for line in path.read_text("utf-8").replace(",", " ").splitlines())
+        rows = [cells for line in lines if (cells := line.split())]
+        if any(len(cells) > 2 for cells in rows):
+            topology |= {"path": None, "pairs": [[int(cell) for cell in cells[:2]] for cells in rows]}
