@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -44,12 +45,14 @@ participation: {kind: bernoulli, probabilities: 0.5}
 @pytest.mark.slow
 @pytest.mark.full
 @pytest.mark.needs("linux")
-def test_a_serial_run_needs_no_feature_of_linux(tmp_path: Path) -> None:
-    (tmp_path / "s.yaml").write_text(SCENARIO)
+def test_a_serial_run_needs_no_feature_of_linux() -> None:
     command = [sys.executable, ROOT / "tests/without_linux.py", sys.executable, "-m", "fedsim", "run", "s.yaml"]
-    done = subprocess.run([*command, "--out", "out"], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert (tmp_path / "out/params.npz").is_file()
+    # pytest's own folders may lie in /dev/shm, which the command does not see.
+    with TemporaryDirectory(dir="/tmp") as folder:
+        Path(folder, "s.yaml").write_text(SCENARIO)
+        done = subprocess.run([*command, "--out", "out"], cwd=folder, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        assert Path(folder, "out/params.npz").is_file()
 
 
 def test_linux_only_features_are_used_in_few_modules() -> None:
