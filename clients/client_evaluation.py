@@ -258,14 +258,12 @@ def _gather_examples(data: ClientData, owners: Ids, positions: Ids) -> Examples:
     return Examples(rows.x[is_example], rows.y[is_example])
 
 
-def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int, lr: float | None = None) -> LocalTrainingConfig:
+def build_fine_tuning_config(work: LocalTrainingConfig, epochs: int, lr: float) -> LocalTrainingConfig:
     """Return the settings for fine-tuning on each client before evaluation: `epochs` epochs of local training.
 
-    `lr` is a constant rate; without it, the rate follows the schedule of `work`. Update clipping and `carry_batches`
-    are turned off.
+    The rate `lr` is constant. Update clipping and `carry_batches` are turned off.
     """
-    if lr is not None:
-        work = replace(work, lr=lr, lr_decay=1.0, schedule=None)
+    work = replace(work, lr=lr, lr_decay=1.0, schedule=None)
     return replace(
         work, local_steps=None, local_epochs=epochs, group_lengths=None, carry_batches=False, clip_update=None
     )

@@ -46,7 +46,6 @@ from fedsim.clients.personal.stacked_prediction import compute_stacked_logits
 from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalTrainingConfig, ScenarioError, TargetSpec, rng
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.text_plan import TextPlan
@@ -302,7 +301,7 @@ class Evaluator:
         first = self._test.y if isinstance(self._test.y, np.ndarray) else self._test.y[:8]  # Masks may be on disk.
         others = (first != first[0]).reshape(len(first), -1).any(1)
         pair = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
-        if self._loss.is_custom and self._scorer.targets.shape == (2,) and not is_loading_saved_scenario():
+        if self._loss.is_custom and self._scorer.targets.shape == (2,):
             # A survival loss shows that it couples examples only if they have events.
             pair += np.flatnonzero(self._test.y[:, 0] == 1)[:2].tolist()
         x, y = (copy_to_tensor(array[pair], self._device) for array in (self._test.x, self._test.y))

@@ -60,13 +60,13 @@ def evaluate_clients(
     round: int,
     personal: bool,
     epochs: int,
-    lr: float | None,
+    lr: float,
     shared: Mapping[str, Any],
 ) -> dict[str, Any]:
     """Score each client's own model on its own examples after `round`, as the fields of `PersonalScores`.
 
-    With `personal`, the model is fine-tuned for `epochs` at `lr`, or at the round's rate if that is None. `shared` has
-    the server's arrays for `PersonalMethod.predict`. A score that is not evaluated is NaN. Nothing is stored.
+    With `personal`, the model is fine-tuned for `epochs` at `lr`. `shared` has the server's arrays for
+    `PersonalMethod.predict`. A score that is not evaluated is NaN. Nothing is stored.
     """
     store = node.store
     trainer = node.trainer

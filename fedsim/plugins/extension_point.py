@@ -86,8 +86,7 @@ class PluginConfig:
     def __reduce__(self) -> tuple[Any, ...]:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
-        state = {name: value for name, value in vars(self).items() if name == "_stored_behaviors"}
-        return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values), state or None
+        return _unpickle_plugin_config, (self.extension_point, self.plugin_ref, values)
 
 
 def is_users(component: object) -> bool:

@@ -98,8 +98,8 @@ def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) ->
         return vars(self).get("_stated_kind", "any") if pytorch is None else pytorch.output_kind
 
     def reduce_with_carried_facts(self: Any) -> tuple[Any, ...]:
-        function, arguments, state = PluginConfig.__reduce__(self)
-        return function, arguments, (state or {}) | {name: vars(self)[name] for name in CARRIED if name in vars(self)}
+        function, arguments = PluginConfig.__reduce__(self)
+        return function, arguments, {name: vars(self)[name] for name in CARRIED if name in vars(self)}
 
     def call_loss(self: Any, output: Tensor, y: Tensor) -> Any:
         result = self.call(output, y)

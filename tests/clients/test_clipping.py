@@ -107,7 +107,7 @@ def test_worker_processes_equal_the_serial_engine(tmp_path: Path) -> None:
 
 
 def test_fine_tuning_for_evaluation_is_not_clipped() -> None:
-    assert build_fine_tuning_config(LocalTrainingConfig(clip_update=1.0), 2).clip_update is None
+    assert build_fine_tuning_config(LocalTrainingConfig(clip_update=1.0), 2, 0.1).clip_update is None
 
 
 def test_default_of_clipping_keeps_the_hash() -> None:

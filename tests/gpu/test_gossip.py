@@ -1,8 +1,6 @@
 """Gossip keeps its models on the GPU, and where a model is kept changes no bit."""
 
-import json
 from itertools import cycle
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,10 +8,7 @@ import pytest
 import fedsim
 from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.gossip.arithmetic import Arithmetic, GpuArithmetic
-from fedsim.core.behaviors import FORMATS
-from fedsim.core.run_files import METADATA_FILE
 from fedsim.strategies.peers.model_averaging import ModelAveragingInputs, ParameterTensorSlices
-from fedsim.study.inspection.verify import verify
 from tests.clients.fakes import full_except
 from tests.gossip.test_rare import ref
 from tests.gpu import simulated_cuda
@@ -80,26 +75,6 @@ def test_gpu_agrees_with_the_cpu_and_keeps_its_bits_after_a_resume_with_models_i
     monkeypatch.setattr(TrainingDevice, "has_free_memory", lambda self, nbytes: self.is_gpu and next(answers))
     resumed = fedsim.resume(run(source, rounds=2)["folder"], rounds=4)
     assert read_bits(resumed.summary) == read_bits(gpu)
-
-
-@pytest.mark.parametrize(("release", "expected"), [("0.7", Arithmetic), ("0.8", GpuArithmetic)])
-def test_stored_run_merges_as_its_release_did(release, expected, monkeypatch):
-    folder = Path(run(scenario(strategy=CORRECTED, rounds=1, checkpoint={"every": 1}))["folder"])
-    path = folder / METADATA_FILE
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"first_format": FORMATS[release]}))
-    used = set()
-    for cls in (Arithmetic, GpuArithmetic):
-
-        def merge(self, rows, *, correct, original=cls.merge):
-            used.add(type(self))
-            return original(self, rows, correct=correct)
-
-        monkeypatch.setattr(cls, "merge", merge)
-    fedsim.resume(folder, rounds=2)
-    assert used == {expected}
-    used.clear()
-    verify(folder)
-    assert used == {expected}
 
 
 @pytest.mark.simulated

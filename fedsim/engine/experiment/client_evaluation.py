@@ -345,7 +345,5 @@ def create_client_evaluation(
 def _choose_fine_tuning(scenario: Scenario) -> LocalTrainingConfig | None:
     if not scenario.personal_epochs:
         return None if scenario.personal is None else scenario.personal.get_fine_tuning(scenario.client)
-    lr = scenario.evaluate.personal_lr
-    if lr is None:
-        lr = scenario.client.lr
+    lr = scenario.evaluate.personal_lr or scenario.client.lr
     return build_fine_tuning_config(scenario.client, scenario.personal_epochs, lr)

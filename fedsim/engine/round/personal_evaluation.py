@@ -53,7 +53,7 @@ class PersonalEvaluation(RoundFeature):
         scores = PersonalScores(np.zeros(len(clients), bool), *np.full((2, len(clients)), np.nan))
         # Remote calls carry only plain values, so the nodes rebuild the settings of fine-tuning.
         tuning = per_client.evaluator.fine_tuning
-        lr = tuning.lr if tuning is not None and tuning.has_constant_lr and not tuning.has_per_step_lr else None
+        lr = 0.0 if tuning is None else tuning.lr
         epochs = self.experiment.scenario.personal_epochs
         settings = round, per_client.has_personal_models, epochs, lr, self._get_shared_arrays(server, round)
         for params, members in models:
