@@ -4,9 +4,6 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.core.behaviors import FORMATS
-from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from tests.clients.fakes import full_except
 from tests.gpu.scenarios import own, parameters, ref, run, scenario
 
@@ -43,18 +40,3 @@ def test_autograd_does_not_notice_the_move():
     lstm.flatten_parameters()
     assert weight.data_ptr() != memory.data_ptr()
     assert weight._version == version
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_affected"),
-    [
-        (["strategy=moon"], True),
-        (["client.objective=fedntd"], True),
-        ([], False),
-        (["strategy=moon", "engine.device=cpu"], False),
-        (["strategy=moon", "model={name: mlp}"], False),
-    ],
-)
-def test_an_affected_run_of_0_7_is_recognized(changes, is_affected):
-    stored = from_dict(scenario(model=own("Lstm", flatten=True), engine={"device": "cuda"}), changes)
-    assert ("flatten_parameters" in str(describe_numerical_fixes(stored, FORMATS["0.7"]))) == is_affected

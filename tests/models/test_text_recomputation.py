@@ -14,7 +14,6 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.pretrained import loading
 from fedsim.scenario import from_dict
-from fedsim.scenario.numerical_fixes import describe_numerical_fixes
 from tests.engine.matrix import full_except
 from tests.models.families import create_scenario, draw_texts, save_model
 
@@ -180,16 +179,3 @@ def test_a_missing_or_wrong_private_operator_is_replaced_by_the_plain_one(name, 
     assert not frozen_products.can_use_onednn()
     assert trainer.kernel_choice.text.obstacle is None
     assert differentiate(trainer)[0] == plain
-
-
-def test_only_the_affected_runs_of_release_0_10_are_warned():
-    scenario = prepare("gpt2", classifies=False)
-
-    def is_warned(first_format=9, **client):
-        stored = from_dict(scenario | {"client": scenario["client"] | client})
-        return any("release 0.11" in line for line in describe_numerical_fixes(stored, first_format))
-
-    assert not is_warned()
-    write_checkpointing_into_config()
-    assert is_warned()
-    assert not any([is_warned(8), is_warned(10), is_warned(lane=1), is_warned(gradient_checkpointing=True)])

@@ -141,14 +141,6 @@ def find_secret_sampling(scenario: Any) -> Literal["poisson", "fixed size"] | No
     return None if has_state or scenario.on_client_error == "drop" else "fixed size"
 
 
-def was_epsilon_corrected(scenario: Any) -> bool:
-    """Return whether release 0.3 reported another epsilon for `dp_delta`."""
-    if read_traits(scenario.strategy).dp_delta is None:
-        return False
-    lost_amplification = type(scenario.effective_participation) is not Full and find_secret_sampling(scenario) is None
-    return lost_amplification or explain_withheld_epsilon(scenario) is not None
-
-
 def _personal_state_shapes_updates(scenario: Any) -> bool:
     method = scenario.personalization
     if method is None:

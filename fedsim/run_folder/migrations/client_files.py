@@ -1,10 +1,31 @@
-"""Edge lists whose further columns earlier releases ignored."""
+"""Files about clients that earlier releases read otherwise."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from fedsim.run_folder.migrations.stored_run import StoredRun
+
+
+def keep_positions(scenario: dict[str, Any], stored: StoredRun) -> None:
+    """Up to release 0.5, a file gave the clients' positions, also if the data name their clients by numbers."""
+    if not stored.began_before("0.6"):
+        return
+    devices = scenario.get("devices") or {}
+    if devices.get("file"):
+        devices["client_ids"] = "positions"
+    for section in _list_sections([scenario["participation"], scenario["strategy"]]):
+        if section.get("kind") in ("schedule", "trace", "edges") and (section.get("file") or section.get("path")):
+            section["client_ids"] = "positions"
+
+
+def _list_sections(value: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(value, dict):
+        yield value
+        value = [*value.values()]
+    for inner in value if isinstance(value, list) else ():
+        yield from _list_sections(inner)
 
 
 def keep_plain_edges(scenario: dict[str, Any], stored: StoredRun) -> None:
