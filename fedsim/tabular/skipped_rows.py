@@ -6,8 +6,6 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import zip_longest
@@ -18,7 +16,6 @@ from fedsim.tabular.row_readers import Record, is_blank_row
 from fedsim.tabular.text_column import TextColumn
 
 log = logging.getLogger(__name__)
-_is_trial: ContextVar[bool] = ContextVar("is_trial", default=False)
 
 ABOVE = "above the table"
 EMPTY = "empty"
@@ -126,18 +123,8 @@ def warn_once(path: Path, warning: str) -> None:
 
 def warn_about_reading(path: Path, doubt: str | None) -> None:
     """Warn once about how a file was understood, if there is a doubt."""
-    if doubt is not None and not _is_trial.get():
+    if doubt is not None:
         warn_once(path, f"warning: {doubt}")
-
-
-@contextmanager
-def trying_reading() -> Iterator[None]:
-    """Silence `warn_about_reading` for a reading that no run uses."""
-    token = _is_trial.set(True)
-    try:
-        yield
-    finally:
-        _is_trial.reset(token)
 
 
 def count_unit_rows(first_rows: Sequence[list[str]]) -> int:
