@@ -18,6 +18,3 @@ RENAMED: dict[str, dict[str, str]] = _read_table("renamed")
 - `Class.old`, for a method or attribute, which subclasses may still override under the old name;
 - `function(old)` or `Class.method(old)`, for a keyword argument.
 """
-
-FIRST_METRICS: frozenset[str] = frozenset(_read_table("first_metrics"))
-"""The metrics of release 0.1. A program may have taken any other name before fedsim did."""

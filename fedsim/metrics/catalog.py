@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, get_args
 
-from fedsim.compat.tables import FIRST_METRICS
 from fedsim.metrics.measured.groups import define_group_scores
 from fedsim.metrics.measured.learning import define_latest_metric
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -74,7 +73,7 @@ class MetricCatalog:
     def is_built_in(self, name: str) -> bool:
         """Return whether fedsim defines a metric, and the user has not taken its name."""
         base = name.partition(".")[0]
-        return base in BUILT_IN and (base in FIRST_METRICS or self._get_registered(base) is BUILT_IN[base])
+        return base in BUILT_IN and self._get_registered(base) is BUILT_IN[base]
 
     def is_custom(self, name: str) -> bool:
         """Return whether a name in a run's results comes from a rule or a hook."""
@@ -207,7 +206,7 @@ class _StoredCatalog(MetricCatalog):
         return is_partial and get_process_catalog().is_defined(name)
 
     def _is_replaced(self, name: str) -> bool:
-        if not self.summaries or name in FIRST_METRICS:
+        if not self.summaries:
             return False
         return all(_get(summary.get("declared_metrics"), name) for summary in self.summaries)
 

@@ -8,7 +8,6 @@ from importlib import import_module
 from pkgutil import iter_modules
 from typing import Any, Self, get_args
 
-from fedsim.compat.tables import FIRST_METRICS
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
 from fedsim.metrics.metric import EvaluatedModel, Metric, Output, Reduction
@@ -136,7 +135,7 @@ METRICS: dict[str, Metric] = type("_Metrics", (_MetricsView, dict), {})()
 
 
 def register(metric: Metric) -> Metric:
-    """Add a custom metric. It replaces a built-in one of its name that was added after release 0.1.
+    """Add a custom metric. It replaces a built-in one of the same name.
 
     A metric that a plugin's file registers belongs to the runs that use the file, and is replaced when the file is
     loaded again. A metric that a script registers holds for all runs of the process.
@@ -165,7 +164,7 @@ def register(metric: Metric) -> Metric:
     importing = registrations.get_open()
     owner = importing[-1] if importing else SHARED
     taken = f"{name}: a metric with this name is already registered"
-    assert name not in FIRST_METRICS or name not in SHARED, f"{taken}; choose another name"
+    assert name != "round" or name not in SHARED, "round: this name numbers the rows of the results; choose another"
     assert name not in owner or owner[name] is BUILT_IN.get(name), (
         f"{taken}; to replace it, first call fedsim.metrics.METRICS.pop({name!r})"
     )

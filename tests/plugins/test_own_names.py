@@ -3,11 +3,16 @@
 import sys
 from dataclasses import field, make_dataclass
 
+import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.core import ScenarioError
+from fedsim.core import Diagnostics, ScenarioError
+from fedsim.metrics import Metric, register
+from fedsim.metrics.registration import BUILT_IN, load_builtin_metrics
+from fedsim.plugins.errors import PluginError
 from fedsim.scenario import from_dict
+from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.comparison.strategy_lists import get_compared_methods_by_label, load_scenario_with_strategies
@@ -53,6 +58,50 @@ def test_an_installed_plugin_wins_over_a_built_in_and_one_line_says_so(tmp_path,
     rules = [*scenario.compare, scenario.origin.variants[0].scenario.strategy]
     assert [type(rule).__name__ == "Own" for rule in rules] == [True, True, False, True]
     assert [line.partition(":")[0] for line in caplog.messages if "own_methods:Own" in line] == ["moon", "fedprox"]
+
+
+@pytest.fixture
+def built_in_metrics():
+    yield [name for name in BUILT_IN if name != "round"]
+    load_builtin_metrics()
+
+
+@pytest.mark.parametrize("strategy", ["mifa", "gossip"])
+def test_a_registered_metric_wins_over_any_built_in(strategy, built_in_metrics, tmp_path, caplog):
+    for name in built_in_metrics:
+        register(Metric(name, "s" if name.endswith("_s") else "1", "my own", of=lambda round: 0.25))
+    run = fedsim.run(BASE | {"strategy": strategy, "rounds": 2, "evaluate": {"clients": "all"}}, out=tmp_path)
+    own = run.rounds[run.rounds["metric"].isin(built_in_metrics)]
+    assert set(own["metric"]) == set(built_in_metrics) > {"test_accuracy", "update_norm", "round_s"}
+    assert set(own["value"]) == {0.25}
+    assert sum("replaces the built-in" in line for line in caplog.messages) == 1
+
+
+class Reporting(FedAvg):
+    def build_diagnostics(self, state, cohort):
+        return Diagnostics({"test_accuracy": 0.25} if cohort.round > 1 else {})
+
+
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [
+        ("test_loss", {"evaluate": {"hooks": [{"name": lambda server, test: {"test_loss": 0.25}}]}}),
+        ("update_norm", {"evaluate": {"hooks": [{"name": lambda server, test: {"update_norm": 0.25}}]}}),
+        ("test_accuracy", {"strategy": {"name": Reporting}}),
+    ],
+)
+def test_a_returned_metric_wins_over_a_built_in(name, keys, tmp_path, caplog):
+    run = fedsim.run(BASE | keys, out=tmp_path)
+    assert set(pd.read_csv(tmp_path / "rounds.csv")[name].dropna()) == {0.25}
+    assert run.final[name] == 0.25
+    assert [line.partition(":")[0] for line in caplog.messages if "replaces the built-in" in line] == [name]
+
+
+def test_no_metric_can_replace_the_number_of_the_round(tmp_path):
+    with pytest.raises(AssertionError, match="round"):
+        register(Metric("round", "1", "my own"))
+    with pytest.raises(PluginError, match="round"):
+        fedsim.run(BASE | {"evaluate": {"hooks": [{"name": lambda server, test: {"round": 1}}]}}, out=tmp_path)
 
 
 def test_an_option_of_a_loss_cannot_take_the_name_of_a_declaration():

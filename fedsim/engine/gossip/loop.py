@@ -193,8 +193,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
             work=before.work,
         )
         values = compute_gossip_metrics(outcome, attendance, self._tensors, float(sent.sum()), float(received.sum()))
-        # A user's metric keeps its name.
-        if len(trained) and self.csv.catalog.is_built_in(ISOLATED_FRACTION):
+        if len(trained):
             values |= self.plugin_metrics.drop_replaced({ISOLATED_FRACTION: isolated})
         if attendance.arrivals is not None:
             values["virtual_s"] = progress.virtual_s

@@ -35,6 +35,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
 from fedsim.engine.round.pausable_training import PendingRound, Suspendable
+from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.class_scores import CLASSES
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.limits import LIMITS
@@ -233,20 +234,27 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             feature.after_step(record)
         due = record.is_evaluated and record.is_finite
         # This excludes the time to write the row, which the row itself cannot contain.
-        values["record_s"] = perf_counter() - start
-        self.csv.add(round, values, awaits_evaluation=due)
+        values |= self.plugin_metrics.drop_replaced({"record_s": perf_counter() - start})
+        reported = self.plugin_metrics.resolve_round(values)
+        self.csv.add(round, reported, awaits_evaluation=due)
         vectors = {"participants": outcome.cohort.clients}
         if due:
             vectors |= self.build_per_client_metrics(round, completed)
             for feature in self.features:
                 vectors |= feature.describe_clients()
-        self.emit(RoundDone(run=self.run_id, round=round, values=values, vectors=vectors))
+        self.emit(RoundDone(run=self.run_id, round=round, values=reported, vectors=vectors))
         for failure in outcome.failures:
             self.emit(build_client_failure_notice(self.run_id, round, failure))
         if due:
             self._begin_evaluation(round, wait=self.awaits_evaluations)
         timings = {name: value for name, value in values.items() if name.endswith("_s")}
-        self.record_round_phase_timings({**timings, "updates_per_s": len(outcome.cohort) / values["round_s"]})
+        round_s = sum(self.round_timings.values())
+        self.record_round_phase_timings({**timings, "updates_per_s": len(outcome.cohort) / round_s})
+
+    @property
+    @abstractmethod
+    def plugin_metrics(self) -> PluginMetrics:
+        """Makes room for the metrics that the user's code returns."""
 
     @abstractmethod
     def advance(self, round: int, completed: CompletedRound[OutcomeT]) -> tuple[ProgressT, dict[str, float]]:
@@ -296,13 +304,13 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
     def report_evaluation(self, round: int, evaluation: Evaluation, added: Mapping[str, float]) -> None:
         """Pass an evaluation, with the metrics that features `added`, to the features and the run's outputs."""
-        values = {**evaluation.values, **added}
+        values = self.plugin_metrics.resolve_evaluation(round, {**evaluation.values, **added})
         for feature in self.features:
             feature.after_evaluation(round, values)
         self.latest_results["final"] = {"round": round, **values, **evaluation.for_summary}
         if evaluation.class_counts is not None:
             self.latest_results[CLASSES] = evaluation.class_counts.ravel().tolist()
-        values["evaluate_s"] = evaluation.seconds
+        values |= self.plugin_metrics.drop_replaced({"evaluate_s": evaluation.seconds})
         self.record_round_phase_timings({"evaluate_s": evaluation.seconds})
         self.csv.add_evaluation(round, values)
         self.emit(Evaluated(run=self.run_id, round=round, values=values, vectors=evaluation.vectors))
