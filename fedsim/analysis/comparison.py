@@ -9,14 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.render.text import render_text, wrap_line
-
-# Pickles of earlier releases look for the parts of a comparison here.
-from fedsim.analysis.results.compared import (  # noqa: F401
-    ComparedRun,
-    ComparisonMetric,
+from fedsim.analysis.results.compared import (
     ComparisonStatistics,
-    StrategyMetricSummary,
-    TargetMetricValue,
 )
 from fedsim.analysis.results.own_runs import read_own_run
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL
@@ -158,10 +152,7 @@ class Comparison(ComparisonStatistics):
                 "runs": runs,
             }
             if self.target is not None:
-                # Release 0.2 called the evaluation interval `apart`.
-                strategy["rounds_to_target"] = [
-                    asdict(run) | {"apart": run.evaluation_interval} for run in self.rounds_to_target[label]
-                ]
+                strategy["rounds_to_target"] = [asdict(run) for run in self.rounds_to_target[label]]
                 for seed, rounds in zip(self.seeds, strategy["rounds_to_target"], strict=True):
                     if self._lacks_target_metric(label, seed):
                         rounds["measured"] = False

@@ -80,8 +80,6 @@ def _find_runs_folder(store: str | Path) -> Path | None:
     if "://" in str(store):
         return None
     path = resolve_path(store)
-    if _is_path_to_missing_study_database(path):
-        return path.parent
     if not os.path.isdir(path) or (path / "fedsim.db").exists():
         return None
     if not any(walk_runs(str(path), 2)):
@@ -90,14 +88,6 @@ def _find_runs_folder(store: str | Path) -> Path | None:
             "give a run folder, or the folder that contains fedsim.db"
         )
     return path
-
-
-def _is_path_to_missing_study_database(path: Path) -> bool:
-    """Return whether a path names a `fedsim.db` that does not exist, in the folder of a comparison or sweep.
-
-    Release 0.1 kept a database in each study folder, so older scripts may still pass this path.
-    """
-    return path.name == "fedsim.db" and not os.path.exists(path) and any(walk_runs(str(path.parent), 1))
 
 
 @contextmanager
@@ -246,8 +236,6 @@ def resolve_database_location(store: str | Path) -> str | Path:
     if "://" in str(store):
         return store
     folder = resolve_path(store)
-    if _is_path_to_missing_study_database(folder):
-        folder = folder.parent
     if not os.path.isdir(folder):
         return folder
     inside = folder / "fedsim.db"

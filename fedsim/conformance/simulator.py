@@ -120,9 +120,6 @@ def describe_check(check: Callable[..., Verdict]) -> tuple[str, str]:
     ('empty rounds', 'the model stays finite through 20 rounds without participants')
     """
     summary = (inspect.getdoc(check) or "").partition("\n")[0]
-    if "check_name" not in vars(check):  # Release 0.2 wrote the name into the docstring, as `*name*: property`.
-        name, _, text = summary.partition(": ")
-        return name.strip("*"), text.rstrip(".")
     return vars(check)["check_name"], summary.removeprefix("Check that ").rstrip(".")
 
 

@@ -28,11 +28,6 @@ def build_group_id(round: int, unsampled: Sequence[str]) -> str:
 
 
 def _read_unsampled(message: Message) -> object:
-    # A server of release 0.5 sends a record, which Flower's clipping mods would reject.
-    if RECORD in message.content.config_records:
-        unsampled = message.content.config_records[RECORD].get("unsampled")
-        message.content = RecordDict({name: record for name, record in message.content.items() if name != RECORD})
-        return unsampled
     try:
         return json.loads(message.metadata.group_id.partition(UNSAMPLED)[2])
     except ValueError:

@@ -165,7 +165,8 @@ def register(metric: Metric) -> Metric:
     owner = importing[-1] if importing else SHARED
     taken = f"{name}: a metric with this name is already registered"
     assert name != "round" or name not in SHARED, "round: this name numbers the rows of the results; choose another"
-    assert name not in owner or owner[name] is BUILT_IN.get(name), (
+    replaces_built_in = owner.get(name) is BUILT_IN.get(name) is not metric
+    assert name not in owner or replaces_built_in, (
         f"{taken}; to replace it, first call fedsim.metrics.METRICS.pop({name!r})"
     )
     owner.pop(name, None)

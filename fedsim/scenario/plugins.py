@@ -68,7 +68,7 @@ def list_computed_metrics(plugin: PluginRef) -> Mapping[str, Metric]:
 
 def find_metric_clashes(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, warning) for each plugin's metric that an earlier plugin defines differently."""
-    # This is no error, because files that guard their call of `register` run together in releases up to 0.9.
+    # This is no error, because each file may guard its call of `register` and then run with the other.
     first: dict[str, tuple[PluginRef, Metric]] = {}
     for key, plugin in find_plugins(scenario).items():
         # Each compared rule has runs of its own.

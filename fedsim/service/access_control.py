@@ -199,7 +199,7 @@ class AccessMiddleware:
         is_change = scope["method"] not in ("GET", "HEAD", "OPTIONS") and scope["path"] != "/login"
         if access.hosts and _parse_host_name(headers.get("host", "")) not in access.hosts:
             text = "this server does not accept the request's host name; start it with a token to accept any"
-            # A sender of release 0.7 discards the events for which it gets 400.
+            # A sender discards the events for which it gets 400.
             return _build_error_response(421 if is_change else 400, text)
         if len(scope.get("query_string", b"")) > access.limits.query_bytes:
             return _build_error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")

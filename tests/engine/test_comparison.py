@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -106,13 +107,12 @@ def test_unreached_target_differs_from_reached_in_last_round(toy: Comparison) ->
 def build_comparison(curves: dict[str, list[list[float]]], metric: str, **ends: RunResult) -> Comparison:
     """Return a comparison whose runs measured these values from round 0 on, seed by seed."""
     seeds, good = tuple(range(len(next(iter(curves.values()))))), RunResult(Path(), "completed")
-    entries = tuple(ComparedRun(label, seed, ends.get(label, good)) for label in curves for seed in seeds)
-    found = Comparison("toy", Path(), dict.fromkeys(curves), next(iter(curves)), seeds, entries)
-    vars(found)["_stored_metric_curves"] = {
-        (metric, label): {seed: (np.arange(len(one)), np.array(one)) for seed, one in enumerate(runs)}
+    entries = tuple(
+        ComparedRun(label, seed, replace(ends.get(label, good), curves={metric: (range(len(values)), values)}))
         for label, runs in curves.items()
-    }
-    return found
+        for seed, values in enumerate(runs)
+    )
+    return Comparison("toy", Path(), dict.fromkeys(curves), next(iter(curves)), seeds, entries)
 
 
 def test_run_stopped_without_progress_never_reaches_target() -> None:

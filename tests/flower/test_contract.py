@@ -7,7 +7,7 @@ import flwr.clientapp.mod as flower_mods
 import flwr.serverapp.strategy as flower
 import numpy as np
 import pytest
-from flwr.app import DEFAULT_TTL, ConfigRecord, Context, Error, Message, RecordDict
+from flwr.app import DEFAULT_TTL, ConfigRecord, Error, Message
 
 import fedsim.flower
 from fedsim.core import ScenarioError
@@ -160,19 +160,6 @@ def test_identity_mod_may_come_last(mod):
     grid = SuperLink(SHUFFLED, None, descend, [MODS[mod], fedsim.flower.identity_mod()])
     train(ours("fedstale", participation=TWO_OF_THREE), grid, 6, clipping_norm=0.1)
     assert [round for round, _ in grid.trained if round > 2] == [3, 3, 4, 4, 5, 5, 6, 6]
-
-
-@pytest.mark.parametrize(("unsampled", "trainings"), [(["0"], 0), (["1"], 1)])
-def test_identity_mod_understands_a_server_of_release_0_5(unsampled, trainings):
-    grid = SuperLink(NODES, KEY, mods=[MODS["fixedclipping_mod"]])
-    config = ConfigRecord({"server-round": 1, "clipping_norm": 1.0})
-    content = {
-        "arrays": build_record(x=np.zeros(3)),
-        "config": config,
-        "fedsim": ConfigRecord({"unsampled": unsampled}),
-    }
-    reply = grid.app(Message(RecordDict(content), 500, "train"), Context(1, 500, {KEY: 0}, RecordDict(), {}))
-    assert (reply.content["fedsim"]["identity"], len(grid.trained)) == ("0", trainings)
 
 
 @pytest.mark.parametrize("is_copied", [False, True])

@@ -27,7 +27,7 @@ def failing(server, test):
     return {"x": 1 / 0}
 
 def clashing(server, test):
-    return {"test_loss": 1}
+    return {"round": 1}
 
 def short(server):
     return {}

@@ -60,7 +60,7 @@ def test_returned_metrics_need_no_registration(tmp_path):
     assert run.final["late_score"] == 1
 
 
-@pytest.mark.parametrize("metrics", [{"Bad Name": 1}, {"row": np.ones(2)}, {"text": "a"}, [1], {"train_loss": 1}])
+@pytest.mark.parametrize("metrics", [{"Bad Name": 1}, {"row": np.ones(2)}, {"text": "a"}, [1], {"round": 1}])
 def test_invalid_metrics_are_an_error_of_the_plugin(metrics, tmp_path):
     class Invalid(Mean):
         def step(self, state, cohort, sums):

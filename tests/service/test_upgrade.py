@@ -36,7 +36,7 @@ __all__ = ["command", "roles", "unpack"]
 pytestmark = pytest.mark.slow
 on_postgresql = pytest.mark.needs("postgresql")
 
-COMMITS = {"0.8": "5fb60a85", "0.9": "98d56dd9", "0.10": "b6c48cce", "0.11": "99058072"}
+COMMITS = {"0.8": "5fb60a85", "0.9": "98d56dd9", "0.10": "b6c48cce", "0.11": "99058072", "0.12": "f62c46ec"}
 LATER_TABLES = "fedsim_blocks, fedsim_heartbeats, fedsim_receipts, fedsim_plans, fedsim_deleted"
 TUNED = {
     "name": "toy",
@@ -147,7 +147,7 @@ def test_a_lab_upgrades(release, roles, tmp_path, monkeypatch, caplog):
 @pytest.mark.full
 @pytest.mark.usefixtures("quick_studies")
 def test_a_service_of_the_last_release_receives_a_tuned_study(caplog):
-    with serving_release("0.11") as url:
+    with serving_release("0.12") as url:
         scenario = TUNED | {"metrics": live(url), "compare": [{"name": "fedavg", "label": "Mine"}, "fedvarp"]}
         study = fedsim.compare(scenario, seeds=2, parallel=1, out="runs/study")
         summaries = [entry.outcome.summary for entry in study.entries]

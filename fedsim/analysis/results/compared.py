@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
 from math import floor, log10, nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -33,7 +33,6 @@ from fedsim.analysis.results.paired_statistics import (
 )
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.update_error import ERROR_RATIO
-from fedsim.analysis.results.x_axis import MetricSeries
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin
 from fedsim.metrics.declarations import is_shown
@@ -174,15 +173,10 @@ class ComparisonStatistics:
         """The process exit code for a strategy comparison: 0 if all runs succeeded, otherwise their highest code."""
         return max((entry.outcome.exit_code for entry in self.entries), default=0)
 
-    _stored_metric_curves: ClassVar[Mapping[tuple[str, str], Mapping[int, MetricSeries]]] = {}
-    """The curves in a comparison that an earlier release pickled, by (metric, label) and seed."""
-
     @cached_property
     def _results(self) -> Results:
         runs = RunSet(None, [_describe_compared_run(entry) for entry in self.entries])
         by_entry = {(entry.label, entry.seed): run for entry, run in zip(self.entries, runs.runs, strict=True)}
-        for (metric, label), curves in self._stored_metric_curves.items():
-            runs.add_curves({(by_entry[label, seed].row.run, metric): curve for seed, curve in curves.items()})
         for entry, run in zip(self.entries, runs.runs, strict=True):
             for metric, (rounds, values) in (entry.outcome.curves or {}).items():
                 runs.add_curves({(run.row.run, metric): (np.array(rounds, np.int64), np.array(values, np.float64))})
@@ -432,7 +426,7 @@ class ComparisonStatistics:
         to the range of the metric.
         """
         bands = self._results.compute_bands(metric, band, max_points)
-        if not bands and not self._stored_metric_curves:
+        if not bands:
             # Runs that are gone must not pass for runs without this metric.
             self._read_own_runs()
         return bands

@@ -24,8 +24,6 @@ from fedsim.system.files import atomic_write
 
 PLAN_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError)
 PLAN_FORMAT = VersionedFormat("study plan")
-_OPTIONAL_FIELDS = ("metric", "target", "is_recorded", "tuned_in")
-"""They are written only if they are set, because a service of an earlier release rejects a plan that has them."""
 
 
 @dataclass(frozen=True)
@@ -51,8 +49,8 @@ class PlanEntry:
     metric, target : the main metric and the target, as in "test_accuracy=0.9", if the user has named them.
     is_recorded : whether a card's record stands in for the run.
     tuned_in : the card whose tuning chose the method's settings, if that is another.
-    margin : the method's tuning margin. The file has it beside the preparation, where earlier releases ignore it.
-    design : that of the latest call. The file has `last` at its top level, for the same reason.
+    margin : the method's tuning margin. The file has it beside the preparation.
+    design : that of the latest call. The file has `last` at its top level.
     """
 
     method: str
@@ -147,7 +145,7 @@ def write_plan(study: Path, entries: Mapping[str, PlanEntry]) -> None:
     # A method's seeds share one copy of its trials.
     preparations: dict[int, dict[str, Any]] = {}
     for folder, entry in {**entries, **earlier}.items():
-        runs[folder] = {name: value for name, value in vars(entry).items() if value or name not in _OPTIONAL_FIELDS}
+        runs[folder] = vars(entry).copy()
         del runs[folder]["preparation"], runs[folder]["margin"], runs[folder]["design"]
         if entry.preparation is not None:
             shared = preparations.setdefault(id(entry.preparation), {"of": vars(entry.preparation), "folders": []})
