@@ -52,7 +52,6 @@ __all__ = [
     "LocalTrainingResult",
     "Rule",
     "Run",
-    "__version__",
     "branch",
     "compare",
     "explain",

@@ -1,5 +1,12 @@
 """Every part of Flower that fedsim uses although Flower does not export it, with the reason.
 
+- Flower's public classes raise, return or take `AppExitException`, `ClientAppCallable`, `ErrorCode`, `Mod`, `Run` and
+  `SType`.
+- fedsim stands in for Flower's runtime, which loads apps, validates messages, and names their sender (`TaskIdentity`).
+- A client's state goes into checkpoints in Flower's own format, `ProtoRecordDict`.
+- A legacy ClientApp understands only the records of `recorddict_compat`.
+- fedsim recognizes Flower's privacy wrappers, and its clients clip as their mods do.
+
 A release of Flower may move them, which is why `pyproject.toml` bounds its version. `tests/core/test_private_parts.py`
 and the tests of the Flower engine use each with the real library.
 """
@@ -29,33 +36,6 @@ from flwr.supercore.differential_privacy import KEY_CLIPPING_NORM, KEY_NORM_BIT,
 from flwr.supercore.object_ref import load_app
 from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
-
-__all__ = [  # noqa: RUF022 - grouped by reason
-    # Flower's public classes raise, return or take these.
-    "AppExitException",
-    "ClientAppCallable",
-    "ErrorCode",
-    "Mod",
-    "Run",
-    "SType",
-    # fedsim stands in for Flower's runtime, which loads apps, validates messages, and names their sender.
-    "TaskIdentity",
-    "load_app",
-    "validate_message",
-    # A client's state goes into checkpoints in Flower's own format.
-    "ProtoRecordDict",
-    "recorddict_from_proto",
-    "recorddict_to_proto",
-    # A legacy ClientApp understands only these records.
-    "fitins_to_recorddict",
-    "recorddict_to_fitres",
-    # fedsim recognizes Flower's privacy wrappers, and its clients clip as their mods do.
-    "DifferentialPrivacyAdaptiveBase",
-    "DifferentialPrivacyFixedClippingBase",
-    "KEY_CLIPPING_NORM",
-    "KEY_NORM_BIT",
-    "compute_adaptive_clip_model_update",
-]
 
 
 def set_message_id(message: Message, message_id: str) -> None:

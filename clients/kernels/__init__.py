@@ -7,5 +7,3 @@ for the batch size, d for the number of trainable parameters and b for the numbe
 """
 
 from fedsim.clients.kernels.base import Kernel, LaneResult
-
-__all__ = ["Kernel", "LaneResult"]

@@ -33,4 +33,4 @@ def get_catalog() -> dict[str, type[Any]]:
 
 AnyCodec = Annotated[Codec, OneOf("codec", get_catalog, EXTENSION_POINT)]
 
-__all__ = ["EXTENSION_POINT", "AnyCodec", "Codec", "get_catalog"]
+__all__ = ["Codec"]

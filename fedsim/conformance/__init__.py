@@ -32,7 +32,7 @@ from fedsim.conformance.rules import (
     check_repeatable,
     check_resumable,
 )
-from fedsim.conformance.simulator import QuadraticProblem, RuleCheck, SimulationState, Verdict, simulate
+from fedsim.conformance.simulator import QuadraticProblem, RuleCheck, Verdict, simulate
 from fedsim.conformance.symmetries import (
     check_client_permutation_invariance,
     check_scale_equivariance,
@@ -84,24 +84,3 @@ LOCAL_TRAINING_CHECKS = (
     local_training.check_clients_train_independently,
 )
 """The checks for custom local training (`client.work`)."""
-
-__all__ = [
-    "CODEC_CHECKS",
-    "CORRECTION_CHECKS",
-    "CORRECTION_CLAIM_CHECKS",
-    "LOCAL_TRAINING_CHECKS",
-    "PARTICIPATION_CHECKS",
-    "RULE_CHECKS",
-    "QuadraticProblem",
-    "RuleCheck",
-    "SimulationState",
-    "Verdict",
-    "check_empty_rounds",
-    "check_first_round_uncorrected",
-    "check_fixed_state_keys",
-    "check_reaches_optimum",
-    "check_repeatable",
-    "check_resumable",
-    "check_running_means",
-    "simulate",
-]

@@ -11,7 +11,7 @@ from fedsim.data.partitioned import Partitioned
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.synthetic import SyntheticData
 
-__all__ = ["Partitioned", "QuadraticData", "SyntheticData", "get_catalog"]
+__all__ = ["get_catalog"]
 
 
 @cache

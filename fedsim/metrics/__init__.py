@@ -4,7 +4,7 @@ A run emits events. Sinks (the database, the console, experiment trackers) recei
 The package is cheap to import: SQLAlchemy, pandas and rich are loaded by the functions that need them.
 """
 
-from fedsim.metrics.config import MetricsConfig, discover_sink_configs
+from fedsim.metrics.config import MetricsConfig
 from fedsim.metrics.events import (
     Evaluated,
     Event,
@@ -16,26 +16,6 @@ from fedsim.metrics.events import (
     new_run_id,
 )
 from fedsim.metrics.metric import FACTS, Fact, Metric, Round
-from fedsim.metrics.registry import METRICS, higher_is_better, list_csv_columns, list_reported_metrics, register
+from fedsim.metrics.registry import METRICS, higher_is_better, list_csv_columns, register
 
-__all__ = [
-    "FACTS",
-    "METRICS",
-    "Evaluated",
-    "Event",
-    "Fact",
-    "Metric",
-    "MetricsConfig",
-    "Notice",
-    "RolledBack",
-    "Round",
-    "RoundDone",
-    "RunEnded",
-    "RunStarted",
-    "discover_sink_configs",
-    "higher_is_better",
-    "list_csv_columns",
-    "list_reported_metrics",
-    "new_run_id",
-    "register",
-]
+__all__ = ["Metric", "register"]

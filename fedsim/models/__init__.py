@@ -10,8 +10,6 @@ from functools import cache
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.models.config import Model
 
-__all__ = ["Model", "get_catalog"]
-
 
 @cache
 def get_catalog() -> dict[str, type[Model]]:

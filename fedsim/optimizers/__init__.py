@@ -43,6 +43,3 @@ def create_optimizer(work: LocalTrainingConfig) -> Optimizer:
     cls = get_catalog()[work.optimizer]
     settings = {name: getattr(work, name) for name in list_optimizer_options(cls)}
     return cls(**{name: value for name, value in settings.items() if value is not None})
-
-
-__all__ = ["Optimizer", "create_optimizer", "get_catalog", "list_optimizer_options"]

@@ -12,17 +12,4 @@ from fedsim.participation.selection_round import Feedback, SelectionRound
 from fedsim.participation.selector import Selector
 from fedsim.participation.simulator import ScheduleHash, compute_running_hash, schedule_hash
 
-__all__ = [
-    "AnyParticipation",
-    "Draw",
-    "Feedback",
-    "Participation",
-    "SamplingDesign",
-    "ScheduleHash",
-    "SelectionRound",
-    "Selector",
-    "compute_running_hash",
-    "get_catalog",
-    "get_probability_distributions",
-    "schedule_hash",
-]
+__all__ = ["Draw", "SamplingDesign", "Selector"]

@@ -9,5 +9,3 @@ from fedsim.task.config import LearningTask
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
-
-__all__ = ["LearningTask", "Loss", "TaskMetric", "choose_default_loss"]

@@ -3,4 +3,4 @@
 from fedsim.strategies.robust.base import Aggregate, AggregationContext, RobustRule
 from fedsim.strategies.robust.preaggregation import PreAggregation
 
-__all__ = ["Aggregate", "AggregationContext", "PreAggregation", "RobustRule"]
+__all__ = ["Aggregate", "PreAggregation", "RobustRule"]

@@ -8,8 +8,6 @@ from pkgutil import iter_modules
 
 from fedsim.data.sources.source import Source
 
-__all__ = ["Source", "get_catalog"]
-
 
 @cache
 def get_catalog() -> dict[str, Source]:

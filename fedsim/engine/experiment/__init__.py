@@ -2,5 +2,3 @@
 
 from fedsim.engine.experiment.build_from_scenario import build_experiment, compute_objective_weights
 from fedsim.engine.experiment.components import Experiment
-
-__all__ = ["Experiment", "build_experiment", "compute_objective_weights"]

@@ -11,5 +11,3 @@ computes with them. Only `layers` and `low_rank_products` import torch at the to
 from __future__ import annotations
 
 from fedsim.models.lora.config import Lora, find_lora
-
-__all__ = ["Lora", "find_lora"]

@@ -20,6 +20,3 @@ def get_catalog() -> dict[str, type[Schedule]]:
     ['constant', 'cosine', 'inverse_sqrt', 'linear', 'power', 'step']
     """
     return discover_config_classes(__name__, __path__, "kind")
-
-
-__all__ = ["AnySchedule", "Schedule", "get_catalog"]

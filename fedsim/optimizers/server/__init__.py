@@ -12,9 +12,8 @@ from functools import cache
 from typing import Any
 
 from fedsim.core.config.catalog import discover_config_classes
-from fedsim.core.server_optimizer import Moments, ServerOptimizer, ServerStepInfo, UpdateTransform
+from fedsim.core.server_optimizer import ServerOptimizer, ServerStepInfo, UpdateTransform
 from fedsim.optimizers.server.adam import Adam
-from fedsim.optimizers.server.momentum import Momentum
 
 
 @cache
@@ -27,4 +26,4 @@ def get_catalog() -> dict[str, type[Any]]:
     return discover_config_classes(__name__, __path__, "kind")
 
 
-__all__ = ["Adam", "Moments", "Momentum", "ServerOptimizer", "ServerStepInfo", "UpdateTransform", "get_catalog"]
+__all__ = ["UpdateTransform"]

@@ -13,10 +13,8 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import SUMMARY_FILE
 from fedsim.metrics.event_json import to_json_types
 from fedsim.metrics.events import STATUSES
-from fedsim.metrics.peak_rss import peak_rss_bytes
+from fedsim.metrics.peak_rss import peak_rss_bytes as peak_rss_bytes
 from fedsim.system.files import atomic_write
-
-__all__ = ["CHECKSUM_KEY", "REQUIRED_KEYS", "is_summary_modified", "peak_rss_bytes", "read_summary", "write_summary"]
 
 REQUIRED_KEYS = frozenset(
     {

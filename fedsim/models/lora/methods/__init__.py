@@ -7,8 +7,6 @@ from functools import cache
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.models.lora.methods.base import LoraMethod
 
-__all__ = ["LoraMethod", "get_catalog"]
-
 
 @cache
 def get_catalog() -> dict[str, type[LoraMethod]]:
