@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import sys
 from dataclasses import dataclass
 from glob import glob
@@ -16,6 +17,8 @@ from importlib import import_module
 # PATH is read once, because the tests put stand-ins for these programs in front of it.
 FOLDERS = [*os.get_exec_path(), "/usr/sbin", "/sbin", *sorted(glob("/usr/lib/postgresql/*/bin"), reverse=True)]
 STAND_INS = "fedsim-stand-ins-"
+LAST_RELEASE = "f62c46ec"
+"""The commit of release 0.12. A shallow clone or a source distribution lacks it."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,9 @@ def explain_missing(name: str) -> str | None:
         return "root" if os.geteuid() else None
     if name == "torchscript":
         return None if hasattr(getattr(import_module("torch"), "jit", None), "script") else "a PyTorch with TorchScript"
+    if name == "history":
+        command = ["git", "-C", os.path.dirname(__file__), "cat-file", "-e", LAST_RELEASE]
+        return "the repository's history" if subprocess.run(command, capture_output=True).returncode else None
     if name == "linux":
         return None if hasattr(os, "memfd_create") and os.path.isdir("/proc/self") else "Linux"
     return None if NEEDS[name].find() else f"{name} (on Debian: {NEEDS[name].packages})"

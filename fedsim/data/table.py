@@ -24,11 +24,6 @@ class Table(TableOptions):
 
     dataset: Literal["table"] = "table"
 
-    def __post_init__(self) -> None:
-        names = _CallableColumnNames(self.columns or ())
-        names.table = self
-        object.__setattr__(self, "columns", names)
-
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for conflicting options of a tabular dataset."""
         from fedsim.data.reading.table_checks import find_option_problems
@@ -92,15 +87,3 @@ class Table(TableOptions):
         from fedsim.data.reading.table_loading import load_table
 
         return load_table(self, seed, folder, answers, None)
-
-
-class _CallableColumnNames(tuple[str, ...]):
-    """A tuple of column names that can also be called like a function, for backward compatibility.
-
-    `Table.columns` is an attribute, but code written for fedsim 0.2 calls it as a method.
-    """
-
-    table: Table
-
-    def __call__(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
-        return self.table.list_used_columns(folder)

@@ -112,4 +112,4 @@ def test_invalid_hooks_are_rejected_before_training(settings, key):
 def test_an_error_names_a_hook_by_its_position_in_the_scenario():
     data = BASE["data"] | {"partition": {"kind": "rotation", "angles": [0, 90]}}
     with pytest.raises(PluginError, match=r"evaluate\.hooks\.0 "):
-        fedsim.run(BASE | {"data": data}, evaluate={"hooks": [{"name": "./hooks.py:clashing"}]}, out="run")
+        fedsim.run(BASE | {"data": data}, evaluate={"hooks": [{"name": "./hooks.py:shifted"}] * 2}, out="run")

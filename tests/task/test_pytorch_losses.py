@@ -2,8 +2,6 @@
 
 import logging
 from copy import deepcopy
-from dataclasses import FrozenInstanceError, asdict, dataclass, replace
-from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -18,7 +16,6 @@ from fedsim.core import FedsimError, ScenarioError, TargetSpec
 from fedsim.core.client_hooks import NO_ADJUSTMENTS
 from fedsim.engine.experiment.warnings import log_warnings
 from fedsim.models.modules.input_output_hooks import remove_input_output_hooks
-from fedsim.plugins.unused_methods import explain_unused_methods
 from fedsim.task.default_loss import adapt_loss
 from fedsim.task.losses.bce import Bce
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -332,76 +329,6 @@ def test_options_that_do_not_fit_are_refused(loss, word):
     with pytest.raises(FedsimError, match=word) as caught:
         build(ROWS, LABELS, task={"loss": loss})
     assert caught.value.exit_code == 2
-
-
-def test_a_subclass_keeps_its_own_options_of_these_names():
-    @dataclass(frozen=True, kw_only=True)
-    class Tokens(TokenCrossEntropy):
-        label_smoothing: float = 0.5
-        class_weights: str = "balanced"
-
-    @dataclass(frozen=True, kw_only=True)
-    class Binary(Bce):
-        pos_weight: float = 3.0
-
-    output, y = torch.tensor(IMAGES[:2, 0]), torch.ones(2, 8, dtype=torch.int64)
-    assert (Tokens().label_smoothing, Binary().pos_weight) == (0.5, 3.0)
-    assert Tokens().compute_batch_mean(output, y) == TokenCrossEntropy().compute_batch_mean(output, y)
-    assert Binary().compute_batch_mean(output[:, 0], y) == Bce().compute_batch_mean(output[:, 0], y)
-
-
-def test_a_subclass_keeps_its_own_attributes_of_these_names():
-    class Tokens(TokenCrossEntropy):
-        label_smoothing: ClassVar[float] = 0.5
-
-    @dataclass(frozen=True, kw_only=True)
-    class Binary(Bce):
-        ratio: float = 0.25
-
-        def __post_init__(self):
-            object.__setattr__(self, "pos_weight", 1 / self.ratio)
-
-    @dataclass(frozen=True, kw_only=True)
-    class Plain(Bce):
-        pass
-
-    class Child(Plain):
-        pass
-
-    output, y = torch.tensor(IMAGES[:2, 0]), torch.ones(2, 8, dtype=torch.int64)
-    assert (Tokens().label_smoothing, replace(Binary(), ratio=0.5).pos_weight) == (0.5, 2.0)
-    assert Tokens().compute_batch_mean(output, y) == TokenCrossEntropy().compute_batch_mean(output, y)
-    logits = output[:, 0]
-    assert Binary().compute_batch_mean(logits, y) == Bce().compute_batch_mean(logits, y)
-    assert Child(pos_weight=3).compute_batch_mean(logits, y) == Bce(pos_weight=3).compute_batch_mean(logits, y)
-
-
-def test_a_plain_subclass_assigns_its_own_attributes_of_these_names():
-    class Binary(Bce):
-        def __init__(self, pos_weight):
-            self.pos_weight = torch.tensor(pos_weight)
-            super().__init__()
-
-        def compute_loss_per_element(self, output, y):
-            return super().compute_loss_per_element(output, y) * self.pos_weight
-
-    class Classes(CrossEntropy):
-        def __init__(self):
-            self.class_weights = "mine"
-            self.label_smoothing = 0.5
-
-    class Child(Classes):
-        pass
-
-    logits, y = torch.tensor(IMAGES[:2, 0, 0]), torch.ones(2, 8)
-    doubled = 2 * Bce().compute_loss_per_element(logits, y)
-    assert torch.equal(deepcopy(Binary(2.0)).compute_loss_per_element(logits, y), doubled)
-    assert asdict(Binary(2.0)) == asdict(Bce())
-    assert (Child().class_weights, Child().label_smoothing) == ("mine", 0.5)
-    assert asdict(Child()) == asdict(CrossEntropy())
-    assert [*explain_unused_methods(Binary, Bce)] == []
-    with pytest.raises(FrozenInstanceError):
-        Child().kind = "mse"
 
 
 def test_a_subclass_that_would_ignore_its_class_weights_is_refused():

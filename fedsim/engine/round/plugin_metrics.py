@@ -67,7 +67,7 @@ class PluginMetrics:
             if "." in name or self._sources.get(name) == source:
                 continue
             other = self._sources.get(name)
-            if other not in (None, FEDSIM) or name == "round":
+            if other not in (None, FEDSIM):
                 raise PluginError(f"{source} reports the metric {name}, and so does {other}; rename it")
             if other == FEDSIM or name in self._replaceable:
                 self._replace(name)
