@@ -44,7 +44,12 @@ RULES: dict[str, dict[str, Any]] = {
     "fedavg-examples": {"name": "fedavg", "weights": "examples"},
     "fedavg-population": {"name": "fedavg", "normalise": "population"},
     "fedavg-ip": {"name": "fedavg", "normalise": "inverse_probability"},
-    "fedavg-estimated": {"name": "fedavg", "normalise": "inverse_probability", "probabilities": "estimated"},
+    "fedavg-estimated": {
+        "name": "fedavg",
+        "normalise": "inverse_probability",
+        "probabilities": "estimated",
+        "cutoff": None,
+    },
     "fedau": {"name": "fedau"},
     "fedau-cutoff": {"name": "fedau", "cutoff": 2},
     "fedau-none": {"name": "fedau", "cutoff": None},
@@ -53,7 +58,7 @@ RULES: dict[str, dict[str, Any]] = {
     "fedvarp-ip": {"name": "fedvarp", "normalise": "inverse_probability", "weights": "examples"},
     "fedstale": {"name": "fedstale", "beta": 0.7},
     "fedstale-examples": {"name": "fedstale", "weights": "examples"},
-    "fedstale-estimated": {"name": "fedstale", "probabilities": "estimated"},
+    "fedstale-estimated": {"name": "fedstale", "probabilities": "estimated", "cutoff": None},
     "fedstale-listed": {"name": "fedstale", "probabilities": [0.5] * 13},
     "mifa": {"name": "mifa"},
     "mifa-wait": {"name": "mifa", "init": "wait"},
@@ -90,7 +95,7 @@ WORLDS: dict[str, dict[str, Any]] = {
         "participation": {"kind": "schedule", "cohorts": [[0, 3], [], [1, 2, 5]]},
     },
     "empty-skipped": {
-        "strategy": {"name": "fedstale", "on_empty": "skip", "probabilities": "estimated"},
+        "strategy": {"name": "fedstale", "on_empty": "skip", "probabilities": "estimated", "cutoff": None},
         "participation": {"kind": "schedule", "cohorts": [[0, 3], [], [1, 2, 5]]},
     },
     "faults": {
@@ -116,7 +121,7 @@ WORLDS: dict[str, dict[str, Any]] = {
     "stock": {"strategy": {"name": "stock", "flower": "FedAdam"}, "engine": {"kind": "serial", "nodes": 13}},
 }
 GOSSIP: dict[str, dict[str, Any]] = {
-    "gossip": {},
+    "gossip": {"topology": {"kind": "ring"}, "correction": "none"},
     "gossip-corrected": {"preset": "corrected", "topology": {"kind": "regular", "degree": 4}},
     "gossip-tian2024": {"preset": "tian2024", "edge_drop_fraction": 0.2, "initialisation": "common"},
     "gossip-asynchronous": {
@@ -129,7 +134,7 @@ NORMED = {"name": f"{MODELS}:Normed", "buffers": "local"}
 LORA = {"rank": 2, "alpha": 4, "targets": ["hidden"], "train": ["head"]}
 CLIENT = WORLD["client"]
 FEATURES: dict[str, dict[str, Any]] = {
-    "+stale": {"strategy": {"name": "fedstale", "probabilities": "estimated"}},
+    "+stale": {"strategy": {"name": "fedstale", "probabilities": "estimated", "cutoff": None}},
     "+scaffold": {"strategy": {"name": "scaffold"}},
     "+fedawe": {"strategy": {"name": "fedawe"}},
     "+fedpbc": {"strategy": {"name": "fedpbc"}},
@@ -156,7 +161,7 @@ ENGINES: dict[str, dict[str, Any]] = {
 def cases() -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield (name, scenario) for every case: all on the serial engine, then some on Ray and on Flower's engine."""
     serial = {name: {"strategy": strategy} for name, strategy in RULES.items()} | MEMORIES | CORRECTIONS | WORLDS
-    serial |= {name: {"strategy": {"name": "gossip", **options}} for name, options in GOSSIP.items()}
+    serial |= {name: {"strategy": {"name": "gossip", "mean_of": "all", **options}} for name, options in GOSSIP.items()}
     yield from serial.items()
     for (one, first), (other, second) in combinations(FEATURES.items(), 2):
         if not first.keys() & second.keys():

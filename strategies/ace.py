@@ -16,6 +16,7 @@ If the buffer is empty, `on_empty: apply` moves the model by H.
 
 The original method has a buffer of 1. A larger buffer gives the buffered ACE of the AsyncFlower library. `init: wait`
 keeps the model fixed until every client has delivered once. With `weights: examples`, H = sum_i a_i h_i.
+If the learning rate changes, h_i and H are rescaled to it. `memory: {of: update}` uses them as sent, like AsyncFlower.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from fedsim.core.contracts import MemoryOf
 from fedsim.strategies.mifa import MIFA
 
 
@@ -40,6 +40,5 @@ class ACE(MIFA):
     """
 
     asynchronous: ClassVar[bool] = True
-    memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["ace"] = "ace"  # type: ignore[assignment]  # Each strategy has its own name.

@@ -9,7 +9,8 @@ A client that is in the buffer twice is treated in the order of its arrivals, an
 fixed point is the optimum of the mean objective, whatever the clients' speeds.
 
 `mean_over: all` takes H over all N clients, and equals FedVARP without delay. `mean_over: seen` divides by the number
-of clients that have delivered before this step, as the AsyncFlower library does.
+of clients that have delivered before this step, as the AsyncFlower library does. If the learning rate changes, h_i and
+H are rescaled to it. `memory: {of: update}` uses them as sent, like the paper and that library.
 
 The server keeps H in float64. With `seen`, it also records which clients have delivered. The workers store one h_i per
 client. If the buffer is empty, the model moves by H.
@@ -24,7 +25,7 @@ from typing import ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.contracts import Cohort, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse_probability import check_uniform_weights
 
 
@@ -55,7 +56,6 @@ class CA2FL(Rule[CA2FLState]):
     privacy_kinds = ("dp_sgd", "local")
     asynchronous: ClassVar[bool] = True
     stores_updates: ClassVar[bool] = True
-    memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["ca2fl"] = "ca2fl"
     mean_over: Literal["all", "seen"] = "all"

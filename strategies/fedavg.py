@@ -18,8 +18,9 @@ normalization is an explicit option.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
@@ -31,6 +32,7 @@ from fedsim.strategies.inverse_probability import (
     InverseProbabilities,
     Probabilities,
     create_inverse_probabilities,
+    imply_cutoff,
 )
 
 
@@ -56,11 +58,16 @@ class FedAvg(Rule[InverseProbabilities]):
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
     cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
-    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
+    is then 50 by default, and null means no bound."""
     server_noise: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
     """Noise multiplier: the standard deviation of Gaussian noise on the sum of updates, divided by its sensitivity."""
     dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The delta of client-level (epsilon, delta) differential privacy. If set, the run reports `dp_epsilon`."""
+
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        return {**super().implied_defaults, **imply_cutoff(self)}
 
     def start(self, params: Parameters, population: Population) -> InverseProbabilities:
         source = self.probabilities if self.normalise == "inverse_probability" else "known"

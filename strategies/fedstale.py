@@ -12,9 +12,8 @@ its conditional variance is
 
     sum_i a_i^2 (1 - p_i) / p_i ||delta_i - beta h_i||^2
 
-beta = 0 is exactly FedAvg with `normalise: inverse_probability`. beta = 1 is FedVARP with that normalization, if
-`memory.of` is the same. FedStale's default is `memory.of: update`, which uses h_i as it was sent, like the authors'
-code. With `gradient`, h_i and H are rescaled by lr_t / lr_i, which only matters if the learning rate changes.
+beta = 0 is exactly FedAvg with `normalise: inverse_probability`. beta = 1 is FedVARP with that normalization. If the
+learning rate changes, h_i and H are rescaled by lr_t / lr_i, so that old updates do not outweigh new ones.
 
 `beta: auto` and `beta: per_client` estimate beta while training; see `adaptive_beta`.
 
@@ -23,15 +22,16 @@ per client. In an empty round, `on_empty: apply` moves the model by beta H, as t
 the model nor H, which biases the update by -beta P(empty) H.
 
 Departures from the paper: the a_i can be proportional to the number of examples, and the p_i can be listed or
-estimated. To match the authors' code, set `probabilities: estimated`, `weights: examples`, `on_empty: skip` and
-`server_weight_decay: 5e-4`. After a long absence an estimated 1/p_i is large, and `cutoff` bounds it as in FedAU.
+estimated. After a long absence an estimated 1/p_i would be large, so `cutoff` bounds it as in FedAU. To match the
+authors' code, set `probabilities: estimated`, `cutoff: null`, `weights: examples`, `on_empty: skip` and
+`server_weight_decay: 5e-4`. That code uses h_i as it was sent, which is `memory: {of: update}`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt
@@ -41,7 +41,6 @@ from fedsim.core.contracts import (
     Cohort,
     Diagnostics,
     LinearSum,
-    MemoryOf,
     Parameters,
     Population,
     Rule,
@@ -55,6 +54,7 @@ from fedsim.strategies.inverse_probability import (
     InverseProbabilities,
     Probabilities,
     create_inverse_probabilities,
+    imply_cutoff,
 )
 
 
@@ -86,7 +86,6 @@ class FedStale(Rule[FedStaleState]):
     privacy_kinds = ("dp_sgd", "local")
     stores_updates: ClassVar[bool] = True
     variant_options: ClassVar[tuple[str, ...]] = ("beta",)
-    memory_of: ClassVar[MemoryOf] = "update"
 
     paper_name: ClassVar[str] = "FedStale"
     paper_symbols: ClassVar[dict[str, str]] = {"beta": "β"}
@@ -99,9 +98,14 @@ class FedStale(Rule[FedStaleState]):
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
     cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
-    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
+    is then 50 by default, and null means no bound."""
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by beta H or skip the round."""
+
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        return {**super().implied_defaults, **imply_cutoff(self)}
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
         inverse = create_inverse_probabilities(self.probabilities, population, self.cutoff)

@@ -21,7 +21,8 @@ The defaults of `weights` and `cutoff` are the authors'. Their code has no defau
 uses the weight 1 if none is given.
 
 Departures from the authors' code: a client can be in one buffer twice, and h_i is then renewed between its arrivals.
-The options for groups of clients and the first round with all clients are left out.
+The options for groups of clients and the first round with all clients are left out. If the learning rate changes, h_i
+is rescaled to it; `memory: {of: update}` uses it as sent, like their code.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core import ScenarioError
-from fedsim.core.contracts import Cohort, Ids, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.contracts import Cohort, Ids, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse_probability import Probability
 from fedsim.strategies.staleness import AnyStalenessWeight, StalenessWeight
 from fedsim.strategies.staleness.constant import Constant
@@ -80,7 +81,6 @@ class FedStaleAsync(Rule[ArrivalHistory]):
     privacy_kinds = ("dp_sgd", "local")
     asynchronous: ClassVar[bool] = True
     stores_updates: ClassVar[bool] = True
-    memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["fedstale_async"] = "fedstale_async"
     weights: Literal["uniform", "examples"] = "examples"

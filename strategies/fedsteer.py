@@ -22,13 +22,15 @@ updates of all clients seen. In an empty round, the model moves by sum_i a_i Q s
 
 Departures from the authors' code: it chooses the core before the step, from the model's last tensor only, and its main
 experiments search by swaps from a random start. Its targets are the fresh updates of all clients, absent ones included.
+It neither bounds an estimated 1/p_i nor rescales Q if the learning rate changes. For that, set `cutoff: null` and
+`memory: {of: update}`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt
@@ -38,7 +40,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.core.errors import raise_first_problem
 from fedsim.strategies import inverse_probability
-from fedsim.strategies.inverse_probability import Cutoff, InverseProbabilities, Probabilities
+from fedsim.strategies.inverse_probability import Cutoff, InverseProbabilities, Probabilities, imply_cutoff
 
 TINY = 1e-8
 """Added to a norm before dividing by it."""
@@ -96,7 +98,12 @@ class FedSteer(Rule[FedSteerState]):
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
     cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
-    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
+    is then 50 by default, and null means no bound."""
+
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        return {**super().implied_defaults, **imply_cutoff(self)}
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Validate the option `core`, which lists the clients whose updates FedSteer uses to estimate all others.
@@ -163,6 +170,9 @@ class FedSteer(Rule[FedSteerState]):
         basis[present] = deltas[last] / len(basis)
         state = replace(state, inverse=state.inverse.update_estimate(cohort), basis=basis, coefficients=refitted)
         return self._select_core_clients(state, cohort, deltas) if state.selecting else state, update
+
+    def rescale_state(self, state: FedSteerState, factor: float) -> FedSteerState:
+        return replace(state, basis=factor * state.basis, updates=factor * state.updates)
 
     def build_diagnostics(self, state: FedSteerState, cohort: Cohort) -> Diagnostics:
         """Report FedSteer's "core" clients, whose updates it uses to estimate those of all other clients.

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
@@ -39,6 +39,7 @@ from fedsim.strategies.inverse_probability import (
     Probabilities,
     check_uniform_weights,
     create_inverse_probabilities,
+    imply_cutoff,
 )
 
 
@@ -66,9 +67,14 @@ class FedVARP(Rule[FedStaleState]):
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
     cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
-    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i."""
+    """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
+    is then 50 by default, and null means no bound."""
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, move the model by the mean of the stored updates, or skip the round."""
+
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        return {**super().implied_defaults, **imply_cutoff(self)}
 
     def start(self, params: Parameters, population: Population) -> FedStaleState:
         source = self.probabilities if self.normalise == "inverse_probability" else "known"

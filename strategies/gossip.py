@@ -12,6 +12,10 @@ The mean and variance are over a tensor's entries. Averaging N uncorrelated mode
 destroys the initialization of a deep network. The variance correction restores it. Its factor tends to 1 as the models
 align, so it needs no schedule. A tensor whose average has no variance left, or is a copy of one model, is not scaled.
 
+Without `preset`, gossip is `churn`, which is described below. It is `corrected` instead if you give a `topology`, or
+an option with which a client cannot pull: `asynchronous`, `tracking` or a codec. `preset: plain` is the uncorrected
+ring. The authors' code is `preset: tian2024` with `mean_of: all`.
+
 An absent client neither trains nor merges. A client that receives no model keeps its own. Absent clients and dropped
 edges leave a smaller graph, whose weights are recomputed. On undirected graphs, Metropolis-Hastings weights stay doubly
 stochastic.
@@ -35,7 +39,7 @@ the client weight a_j, they use a_j w_j. With `mixing: uniform`:
 
 This is not exactly unbiased: the weights are normalized among a few neighbors, `cutoff` limits them, and a pull
 discards work. `objective_tv` reports the bias that is left. The mean model keeps the weights a_i. `preset: rare` is
-`churn` with `balance: intervals`, `mixing: uniform` and `mean_of: active`.
+`churn` with `balance: intervals` and `mixing: uniform`.
 
 With a codec Q (CHOCO-SGD, arXiv 1902.00340), each client has a public copy h_i, at first its initial model. For the
 trained model y_i:
@@ -62,7 +66,7 @@ from annotated_types import Ge, Gt, Le
 
 from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER, UNHASHED
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.graph import Graph, has_one_way_edge, mark_clients
 from fedsim.graphs.plugin import GossipTopology
@@ -204,7 +208,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
     name: Literal["gossip"] = "gossip"
     preset: Literal["plain", "corrected", "tian2024", "churn", "rare"] | None = None
     """A named combination of options; `churn` suits clients that come and go, and `rare` those that do so unequally
-    often. Explicit options override it."""
+    often. Explicit options override it. The default is `churn`, or `corrected` with a `topology`, `asynchronous`,
+    `tracking` or a codec."""
     topology: GossipTopology = field(default_factory=Ring)
     """The communication graph, or your function of (round, present). Without `kind`, it has that of the preset."""
     mixing: MixingMethod = "metropolis"
@@ -212,7 +217,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     self_weight: Annotated[float, Ge(0), Le(1)] | None = None
     """The weight of a client's own model; the neighbors share the rest by their weights. null uses `mixing`."""
     correction: Literal["none", "variance"] = "none"
-    """Whether to restore the variance that averaging removes from each tensor."""
+    """Whether to restore the variance that averaging removes from each tensor. Every preset but `plain` does."""
     target: VarianceTarget = "all"
     """The variance to restore: the weighted mean over all merged models, over the neighbors only, or the client's own.
     """
@@ -243,7 +248,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """Whether each merged model is weighted by its sender's mean interval between participations, as in FedAU."""
     cutoff: Annotated[int, Ge(1)] | None = field(default=50, metadata=ADDED_LATER)
     """The longest interval that `balance: intervals` counts; null means no cutoff."""
-    mean_of: Literal["all", "active"] = field(default="all", metadata=ADDED_LATER)
+    mean_of: Literal["all", "active"] = field(default="active", metadata={**ADDED_LATER, UNHASHED: "all"})
     """Whose models count in the mean model, the `node_*` metrics and `consensus_distance`. `active` counts the clients
     that have trained and have not left for good, or all while there is none. A client has left for good once its
     group's `leaves_at` is reached, after its last period in a trace that does not repeat, or when it has spent its
@@ -251,11 +256,31 @@ class Gossip(TracksExplicitKeys, PeerRule):
     average: AnyAverage = field(default=WEIGHTED_MEAN, metadata=ADDED_LATER)
     """What turns a client's models into one before the correction: `mean`, or your function of (models, weights)."""
 
+    _has_preset = False
+
     def __post_init__(self) -> None:
-        for key, value in self.preset_values.items():
-            # An explicit value overrides the preset, even if it equals the default.
-            if not self.was_key_set_by_user(key):
-                object.__setattr__(self, key, value)
+        object.__setattr__(self, "_has_preset", self.preset is not None)
+        # An explicit value overrides the preset, even if it equals the default.
+        values = {key: value for key, value in self.preset_values.items() if not self.was_key_set_by_user(key)}
+        for key, value in (self.implied_defaults or values).items():
+            object.__setattr__(self, key, value)
+
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        """The default preset and its values, for the keys that neither the user nor a subclass has chosen."""
+        if self._has_preset:
+            return {}
+        has_own_graph = self._is_chosen("topology") or type(self).get_graph is not Gossip.get_graph
+        if not (has_own_graph or self.tracking or self.asynchronous is not None):
+            preset = "churn"
+        elif self._is_chosen("correction"):
+            return {}
+        else:
+            preset = "corrected"
+        return {"preset": preset} | {key: value for key, value in PRESETS[preset].items() if not self._is_chosen(key)}
+
+    def _is_chosen(self, key: str) -> bool:
+        return self.was_key_set_by_user(key) or self.__dataclass_fields__[key] is not Gossip.__dataclass_fields__[key]
 
     @property
     def preset_values(self) -> Mapping[str, Any]:

@@ -10,7 +10,8 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import ScenarioError
-from fedsim.core.contracts import NO_DIAGNOSTICS, Cohort, Diagnostics, Ids, Population, Vector
+from fedsim.core.contracts import NO_DIAGNOSTICS, Cohort, Diagnostics, Ids, Population, Rule, Vector
+from fedsim.core.strategy_traits import read_traits
 from fedsim.strategies import participation_intervals
 from fedsim.strategies.participation_intervals import IntervalEstimatorState
 
@@ -19,6 +20,8 @@ Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
 """`known` takes the p_i from the participation process, `estimated` uses participation intervals, or list N values."""
 # The type differs from that of FedAU's key, so that `--set strategy.name=...` does not carry its value over.
 Cutoff = Annotated[int, Gt(0)] | None
+DEFAULT_CUTOFF = 50
+"""FedAU's K."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,15 @@ def create_inverse_probabilities(
             raise ScenarioError(f"strategy.probabilities: {text}")
         return InverseProbabilities(replace(population, probabilities=listed))
     return InverseProbabilities(population)
+
+
+def imply_cutoff(rule: Rule) -> dict[str, int | None]:
+    """Return the default of `cutoff`, which only a rule that divides by estimated probabilities needs."""
+    if getattr(type(rule), "cutoff", None) is not None:
+        return {}
+    traits = read_traits(rule)
+    is_estimated = traits.may_divide_by_probabilities and traits.probabilities == "estimated"
+    return {"cutoff": DEFAULT_CUTOFF if is_estimated else None}
 
 
 def check_uniform_weights(weights: str, name: str) -> Iterator[tuple[str, str]]:

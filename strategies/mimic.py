@@ -11,8 +11,7 @@ update of client i, and V_i the server's update v in that round. Both are 0 unti
 V_i - h_i is the paper's correction variable c_i. If exactly the same clients participate again, v is the previous v
 plus the mean change of their updates. Client weights are uniform (a_i = 1/N), and the rule needs no participation
 probabilities. V_i is not a linear combination of the stored updates, so fedsim reports no effective weights, and the
-probe estimates bias and variance by sampling only. As in the authors' code, h_i and V_i are not rescaled when the
-learning rate changes (`memory: {of: update}`, the default).
+probe estimates bias and variance by sampling only. If the learning rate changes, h_i and V_i are rescaled to it.
 
 The server keeps each client's last round, and its own update for each of those rounds. The number of these vectors is
 at most the length of the longest absence. The workers store one h_i per client. In an empty round, the model does not
@@ -20,19 +19,19 @@ change.
 
 Departures from the paper: the paper has all clients participate in round 1. In fedsim, a client starts with a
 correction of 0 whenever it first participates. The authors' code takes V_i from the change of the model, which equals v
-at `server_lr: 1`.
+at `server_lr: 1`. It rescales neither h_i nor V_i, which is `memory: {of: update}`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.contracts import Cohort, Ids, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.contracts import Cohort, Ids, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse_probability import check_uniform_weights
 
 
@@ -68,7 +67,6 @@ class MimiC(Rule[MimicState]):
         "it stores the server's update from each client's last round, which is not valid for another cluster's model"
     )
     linear: ClassVar[bool] = False
-    memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["mimic"] = "mimic"
 
@@ -102,3 +100,6 @@ class MimiC(Rule[MimicState]):
         is_needed = np.isin(state.rounds, last)  # otherwise the state would grow by (d,) in every round
         rounds = np.append(state.rounds[is_needed], cohort.round)
         return MimicState(last, rounds, np.vstack([state.updates[is_needed], update])), update
+
+    def rescale_state(self, state: MimicState, factor: float) -> MimicState:
+        return replace(state, updates=factor * state.updates)

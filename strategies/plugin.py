@@ -89,6 +89,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         checked["build_instructions"] = add_instruction_checks(build_instructions, plugin_ref)
         checked["ask"] = _add_checks_to_ask_method(plugin_ref, cls)
         checked["step"] = _add_checks_to_step_method(plugin_ref, cls)
+        checked["__post_init__"] = _add_implied_defaults(cls)
     # Seeding takes time, and fedsim's own methods draw nothing from the global generators.
     for name in ("build_diagnostics", "build_instructions"):
         if getattr(cls, name, None) is getattr(Rule, name):
@@ -96,6 +97,15 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     return build_plugin_config(
         extension_point, plugin_ref, "name", cls, methods=checked, wrapped_methods=OPTIONAL_METHODS
     )
+
+
+def _add_implied_defaults(cls: type[Rule]) -> Callable[[Rule], None]:
+    # The user's own `__post_init__` need not call that of `Rule`.
+    def initialize(self: Rule) -> None:
+        self.apply_implied_defaults()
+        cls.__post_init__(self)
+
+    return initialize
 
 
 def _add_checks_to_diagnostics(plugin_ref: PluginRef, cls: type[Strategy]) -> Callable[..., Any]:

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Literal
 
 import numpy.typing as npt
 
-from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strategy
+from fedsim.core.contracts import Cohort, Ids, Population, Rule, Strategy
 from fedsim.core.strategy_traits import read_traits
 
 
@@ -112,16 +112,6 @@ class ClusteredStrategy(Strategy, ABC):
     def stores_updates(self) -> bool:  # type: ignore[override]  # a class variable in the base class
         """Whether clients store their last update. A clustered strategy takes this from the rule that it wraps."""
         return self.rule.stores_updates
-
-    @property
-    def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
-        """How a clustered strategy reuses the updates that clients stored in earlier rounds.
-
-        The value `update` means that they are used unchanged. The value `gradient` means that they are rescaled to the
-        current learning rate.
-        """
-        # The setting comes from the aggregation rule that is applied within each cluster of clients.
-        return self.rule.memory_of
 
     @property
     def num_initial_models(self) -> int:

@@ -28,6 +28,7 @@ from fedsim.core.attackers import Attackers
 from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks, ClientInstructions
 from fedsim.core.client_names import ClientNames
 from fedsim.core.config.catalog import create_lazy_catalog
+from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.draw import Draw
@@ -244,10 +245,6 @@ class Strategy(Generic[StateT]):
 
     stores_updates: ClassVar[bool] = False
     """True if each client stores the last update that it sent, so that the rule can use it in later rounds."""
-    memory_of: ClassVar[MemoryOf] = "gradient"
-    """The default for `memory.of`, which matters if the learning rate changes. With `update`, a stored update is used
-    as it was sent. With `gradient`, it is multiplied by the current learning rate divided by the one that produced it.
-    """
     resumable: ClassVar[bool] = True
     """False if the strategy has internal state that cannot be checkpointed. An interrupted run then starts again."""
 
@@ -259,6 +256,13 @@ class Strategy(Generic[StateT]):
         """The aggregation rule with which this strategy updates the server's model, or None if there is none."""
         # This is either the strategy itself or a rule that it wraps.
         return None
+
+    @property
+    def reuses_updates(self) -> bool:
+        """Whether updates of earlier rounds enter a step, be they stored on the clients or in the rule's state."""
+        return self.stores_updates or (
+            self.rule is not None and type(self.rule).rescale_state is not Rule.rescale_state
+        )
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (option name, error message) for each invalid or conflicting option, to report before training."""
@@ -434,7 +438,7 @@ AnyCorrection = Annotated[
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rule(Strategy[StateT], ClientHooks, ABC):
+class Rule(TracksExplicitKeys, Strategy[StateT], ClientHooks, ABC):
     """Base class of aggregation rules, the strategies with a server model.
 
     A rule is a frozen dataclass whose fields are its options. It implements three pure functions of an explicit state:
@@ -478,7 +482,8 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
     """The options that select a variant of the rule. The probe evaluates the rule once for each of their values."""
 
     server_lr: Annotated[float, Ge(0)] = 1.0
-    """Server learning rate: the server adds server_lr * update to the parameters."""
+    """Server learning rate: the server adds server_lr * update to the parameters. The default is that of
+    `server_optimizer`: 0.01 for adam, yogi, adabelief and lamb, 0.1 for adagrad, and otherwise 1."""
     server_schedule: AnySchedule | None = field(default=None, metadata=ADDED_LATER)
     """Schedule for server_lr over the rounds. The default is a constant rate."""
     server_optimizer: ServerOptimizer | None = None
@@ -487,6 +492,16 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
     """Decoupled weight decay on the server: x <- x + rate * (update - server_weight_decay * x)."""
     correction: AnyCorrection | None = field(default=None, metadata=ADDED_LATER)
     """Client drift correction during local training, such as scaffold. The default is none."""
+
+    def __post_init__(self) -> None:
+        self.apply_implied_defaults()
+
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        """The server optimizer's learning rate, unless this class declares a rate of its own."""
+        if self.__dataclass_fields__["server_lr"] is not Rule.__dataclass_fields__["server_lr"]:
+            return {}
+        return {"server_lr": getattr(self.server_optimizer, "default_lr", Rule.server_lr)}
 
     @property
     def rule(self) -> Rule:
@@ -506,6 +521,14 @@ class Rule(Strategy[StateT], ClientHooks, ABC):
         """
         # Such a strategy lists `OWN_MODEL` in its attribute `stored_vectors`.
         return np.zeros(0, np.int64)
+
+    def rescale_state(self, state: StateT, factor: float) -> StateT:
+        """Return the state after the clients' learning rate has changed by `factor`, under `memory.of: gradient`.
+
+        fedsim rescales the clients' stored updates and `get_stored_update_mean` itself. Override this method if the
+        state holds other updates of earlier rounds.
+        """
+        return state
 
     def is_unbiased(self) -> bool:
         """Return whether the expected update equals the full-participation update if clients take part independently.

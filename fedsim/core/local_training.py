@@ -12,6 +12,8 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.client_hooks import BUILT_IN, AnyClientHooks, ClientHooks
+from fedsim.core.config.catalog import create_lazy_catalog
+from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.flower_project import Value, find_learning_rate_option, read_flower_project
@@ -30,6 +32,7 @@ BUILT_IN_STEP_OPTIONS = (
 BATCH_OPTIONS = ("local_steps", "local_epochs", "batch_size", "drop_last", "augment")
 METHOD_OPTIONS = ("samples", "epsilon")
 """Options that only one training method accepts."""
+_OPTIMIZERS = create_lazy_catalog("fedsim.optimizers", "name")
 Beta = Annotated[float, Ge(0), Lt(1)]
 
 
@@ -42,7 +45,7 @@ class GroupLengths:
 
 
 @dataclass(frozen=True, kw_only=True)
-class LocalTrainingConfig:
+class LocalTrainingConfig(TracksExplicitKeys):
     """Local training: each client runs SGD or another optimizer on its own data, starting from the global model.
 
     Set either `local_steps` or `local_epochs`; the default is one epoch. With `local_epochs`, the examples are
@@ -61,7 +64,8 @@ class LocalTrainingConfig:
     batch_size: Annotated[int, Ge(1)] = 32
     """Examples per step. A client with fewer examples uses all of them."""
     lr: Annotated[float, Ge(0)] = 0.1
-    """Learning rate of the first round."""
+    """Learning rate of the first round. The default is the optimizer's: 0.1 for sgd, 0.001 for adam and adamw, and 0.01
+    for adagrad."""
     lr_decay: Annotated[float, Gt(0)] = 1.0
     """Exponential decay: the learning rate of round r is lr * lr_decay**(r - 1). A shorthand for `schedule`."""
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.0
@@ -172,9 +176,16 @@ class LocalTrainingConfig:
     """FedSAM (Qu et al. 2022): every step uses the gradient at a point that lies this far uphill."""
 
     def __post_init__(self) -> None:
-        """If neither `local_steps` nor `local_epochs` is set, use the training method's default number of steps."""
+        """Fill in the optimizer's learning rate, and the training method's number of steps."""
+        self.apply_implied_defaults()
         if self.work.default_steps is not None and self.local_steps is None and self.local_epochs is None:
             object.__setattr__(self, "local_steps", self.work.default_steps)
+
+    @property
+    def implied_defaults(self) -> Mapping[str, float]:
+        """The optimizer's learning rate."""
+        optimizer = _OPTIMIZERS().get(self.optimizer)
+        return {} if optimizer is None else {"lr": optimizer.default_lr}
 
     def create_client_hooks(self) -> tuple[ClientHooks, ...]:
         """Return the hooks that this section puts on the clients."""

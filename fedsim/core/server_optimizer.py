@@ -88,6 +88,9 @@ class UpdateTransform(ABC):
     is_adaptive: ClassVar[bool] = False
     """Whether it divides out the size of the update, and with it the clients' rate. Tuning then varies the server's."""
 
+    default_lr: ClassVar[float] = 1.0
+    """The default of `server_lr`. An optimizer that normalizes the update needs a small one."""
+
     @abstractmethod
     def init(self, params: Parameters) -> Any:
         """Return the server optimizer's initial state, given the model's initial parameters."""

@@ -15,7 +15,6 @@ from fedsim.metrics.summary_types import Summary
 LIMITS: Final = "limits"
 ATTENDANCE: Final = "attendance"
 
-BARE_GOSSIP = "bare_gossip"
 ISOLATION = "isolation"
 OFFLINE_CLIENTS = "offline_clients"
 """The early warning about a trace. At the end of the run, `NEVER_CONTRIBUTED` has the exact count."""

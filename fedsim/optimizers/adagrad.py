@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.optimizers.base import Optimizer
 
@@ -23,6 +23,7 @@ class Adagrad(Optimizer):
 
     name: Literal["adagrad"] = "adagrad"
     eps: float = 1e-10
+    default_lr: ClassVar[float] = 0.01
 
     @property
     def num_state_vectors(self) -> int:

@@ -23,6 +23,7 @@ class Adam(Optimizer):
     name: Literal["adam"] = "adam"
     betas: tuple[float, float] = (0.9, 0.999)
     eps: float = 1e-8
+    default_lr: ClassVar[float] = 0.001
     uses_step_count: ClassVar[bool] = True
 
     @property

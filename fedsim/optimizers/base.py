@@ -28,6 +28,8 @@ class Optimizer(ABC):
     weight_decay: float = 0.0
     """The L2 coefficient. It is added to the gradient, or shrinks the weights directly, as in AdamW."""
 
+    default_lr: ClassVar[float] = 0.1
+    """The default of `client.lr`."""
     has_decoupled_decay: ClassVar[bool] = False
     """Whether `step` applies weight decay to the weights, instead of the caller adding it to the gradient."""
     uses_step_count: ClassVar[bool] = False

@@ -144,7 +144,7 @@ def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInputFil
     mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.count_nodes(clients)
     mapping |= {} if scenario.evaluate.held_out is None else {"held_out": scenario.evaluate.held_out}
     has_error_feedback = scenario.uplink is not None and scenario.uplink.feedback != "none"
-    rescaled = (scenario.strategy.stores_updates or has_error_feedback) and scenario.rescales_stored_updates
+    rescaled = (scenario.strategy.reuses_updates or has_error_feedback) and scenario.rescales_stored_updates
     mapping["memory"] = {"dtype": scenario.memory.dtype} | ({"of": "gradient"} if rescaled else {})
     return mapping
 

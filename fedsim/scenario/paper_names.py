@@ -17,6 +17,7 @@ from typing import Any, TypedDict
 from fedsim import strategies
 from fedsim.core import personalization
 from fedsim.core.addresses import hide_passwords
+from fedsim.core.config.explicit_keys import get_implied_defaults
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
@@ -123,12 +124,15 @@ def _flatten_default(field: Field[Any], key: str) -> dict[str, str]:
 
 def _describe_part(owner: Any, config: Any, key: str, settings: Mapping[str, str]) -> MethodPart:
     symbols = getattr(owner, "paper_symbols", {})
+    implied = get_implied_defaults(config)
     options = {}
     for field in fields(config):
         path = f"{key}.{field.name}"
         if field.name in TAG_KEYS or path in _ALWAYS_NAMED:
             continue
         defaults = _flatten_default(field, path)
+        if field.name in implied:
+            defaults = flatten_settings(serialize_config_value(implied[field.name]), path)
         section = getattr(config, field.name, None)
         if is_dataclass(section) and not _get_declared_name(type(section)):
             is_default_kind = all(settings.get(f"{path}.{tag}") == defaults.get(f"{path}.{tag}") for tag in TAG_KEYS)

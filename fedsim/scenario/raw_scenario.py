@@ -320,7 +320,7 @@ def _python_value_to_yaml_node(
     if len(path) > document.MAX_DEPTH:
         report.add_problem(location, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
     elif is_dataclass(value) and (type(value) in list_config_classes(Scenario) or isinstance(value, PluginConfig)):
-        return _python_value_to_yaml_node(get_config_options(value), path, report, annotation)
+        return _python_value_to_yaml_node(get_config_options(value, implied=False), path, report, annotation)
     elif isinstance(value, Mapping):
         entries: dict[str, MappingEntry] = {}
         for key, inner in value.items():

@@ -33,6 +33,7 @@ from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import AnyPrivacy, ClientSidePrivacy, Privacy
 from fedsim.scenario.card import Card
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch
+from fedsim.scenario.checks.strategy.gossip import fit_to_codec
 from fedsim.scenario.data_use import reading_data_for
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.history import History
@@ -254,7 +255,11 @@ class Scenario:
     """
 
     def __post_init__(self) -> None:
-        """Fix the groups' order, the metric of `stop`, and the rounds for which `privacy.noise: auto` plans."""
+        """Fix the groups' order, and the defaults that depend on another section."""
+        if self.uplink is not None:
+            object.__setattr__(self, "strategy", fit_to_codec(self.strategy, self.uplink))
+            if self.compare is not None:
+                object.__setattr__(self, "compare", tuple(fit_to_codec(one, self.uplink) for one in self.compare))
         if self.groups is not None:
             object.__setattr__(self, "groups", NamedSections(self.groups) or None)
         if self.stop is not None and self.task is not None:
@@ -343,7 +348,7 @@ class Scenario:
     @property
     def rescales_stored_updates(self) -> bool:
         """Whether stored client updates are rescaled to the current learning rate before they are used."""
-        return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.has_constant_lr
+        return self.memory.of != "update" and not self.client.has_constant_lr
 
     def count_nodes(self, num_clients: int) -> int:
         """Return the number of nodes (groups of clients): `engine.nodes` if given, and by default min(4, num_clients).

@@ -419,9 +419,8 @@ class MemoryOptions:
 
     of: MemoryOf | None = None
     """How a client's stored update is reused after the learning rate has changed. `update` uses it unchanged.
-    `gradient` multiplies it by the current learning rate divided by the rate that produced it. The default is `update`
-    for ace, ca2fl, fedstale, fedstale_async and mimic, and `gradient` otherwise. A buffered server uses an update
-    unchanged in the step in which it arrives, and rescales it only in later steps."""
+    `gradient` multiplies it by the current learning rate divided by the rate that produced it. That is the
+    default. A buffered server uses an update unchanged in the step in which it arrives, and rescales it only later."""
     dtype: Literal["float32", "bfloat16", "int8"] = "float32"
     """The number format of stored client updates. bfloat16 needs half the space of float32. int8 needs a quarter, and
     uses seeded stochastic rounding."""

@@ -138,7 +138,8 @@ def expand_shorthand_to_mapping(node: Node, allowed: ValuesAllowedForKey) -> Nod
         if type(target) not in (allowed.config_classes or {}).values():
             return node
         field_values = {
-            name: _to_builtin_types_recursively(value) for name, value in get_config_options(target).items()
+            name: _to_builtin_types_recursively(value)
+            for name, value in get_config_options(target, implied=False).items()
         }
         return python_value_to_yaml_node(
             field_values, node.location
@@ -287,7 +288,7 @@ def _find_plugin_fields(cls: type, field_values: Mapping[str, Any]) -> Iterator[
 def python_value_to_yaml_node(value: Any, location: SourceLocation) -> Node:
     """Convert a Python value to a tree like that of parsed YAML, with the same source location for all nodes."""
     if is_dataclass(value) and not isinstance(value, type):
-        value = get_config_options(value)
+        value = get_config_options(value, implied=False)
     if isinstance(value, Mapping):
         return MappingNode(
             {name: MappingEntry(location, python_value_to_yaml_node(inner, location)) for name, inner in value.items()},

@@ -34,13 +34,16 @@ class RescaleStoredUpdates(AggregationStep):
         return compute_rescaling_factors(self.rates, state.stored_in_round, round)
 
     def before_ask(self, round: ServerRound) -> None:
-        """Bring the running mean H to this round's rate, at which the rule reads the h_i."""
+        """Bring the running mean H and the rule's other state to this round's rate, at which it reads the h_i."""
         if round.number == 1:
             return
         factor = compute_lr_ratio(self.rates(round.number), self.rates(round.number - 1))
-        mean = round.rule.get_stored_update_mean(round.state.rule)
-        if factor != 1.0 and mean is not None:
-            round.state = replace(round.state, rule=replace_array_in_state(round.state.rule, mean, factor * mean))
+        if factor == 1.0:
+            return
+        state = round.rule.rescale_state(round.state.rule, factor)
+        if (mean := round.rule.get_stored_update_mean(state)) is not None:
+            state = replace_array_in_state(state, mean, factor * mean)
+        round.state = replace(round.state, rule=state)
 
     def after_ask(self, round: ServerRound) -> None:
         """Put the factors into the requests."""

@@ -41,6 +41,7 @@ from fedsim.backends.grid import NodeGrid
 from fedsim.clients.update_random_projection import RandomProjection
 from fedsim.core import Cohort, Correction, EnvironmentInfo, Layout, Population, Rule, ScenarioError, rng
 from fedsim.core.aggregation_requests import DELTA, Vector, group_clients_by_node
+from fedsim.core.config.explicit_keys import list_implied_keys
 from fedsim.core.config.serialization import format_option_value_for_label
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.strategy_traits import read_traits
@@ -140,10 +141,10 @@ def build_strategy_labels(rules: Sequence[Any]) -> list[str]:
     """
     tags: list[str] = []
     for rule in rules:
-        values = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
-        defaults = (
-            _get_rule_option_default(option) for option in fields(rule) if option.init and option.name != "name"
-        )
+        unnamed = {"name", *list_implied_keys(rule)}
+        options = [option for option in fields(rule) if option.init and option.name not in unnamed]
+        values = (getattr(rule, option.name) for option in options)
+        defaults = map(_get_rule_option_default, options)
         parts = (
             re.findall(r"[\w.+-]+", format_option_value_for_label(value))
             for value, default in zip(values, defaults, strict=True)

@@ -24,31 +24,31 @@ strategy: {name: fedavg, weights: uniform}
 compare:
   - {name: FedAvg, strategy: {name: fedavg}}
   - name: ring, plain
-    strategy: {name: gossip, preset: plain, topology: {kind: ring}}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: ring}}
     evaluate: {every: 30}
   - name: ring, plain, top-10%
-    strategy: {name: gossip, preset: plain, topology: {kind: ring}, consensus_lr: 0.2}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: ring}, consensus_lr: 0.2}
     uplink: {codec: topk, k: 0.1}
     evaluate: {every: 100}
   - name: ring, corrected
-    strategy: {name: gossip, preset: corrected, topology: {kind: ring}}
+    strategy: {name: gossip, preset: corrected, mean_of: all, topology: {kind: ring}}
     evaluate: {every: 30}
   - name: ring, corrected, top-10%
-    strategy: {name: gossip, preset: corrected, topology: {kind: ring}, consensus_lr: 0.2}
+    strategy: {name: gossip, preset: corrected, mean_of: all, topology: {kind: ring}, consensus_lr: 0.2}
     uplink: {codec: topk, k: 0.1}
     evaluate: {every: 100}
   - name: expander, plain
-    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 4}}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: regular, degree: 4}}
     evaluate: {every: 15}
   - name: expander, plain, top-10%
-    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 4}, consensus_lr: 0.2}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: regular, degree: 4}, consensus_lr: 0.2}
     uplink: {codec: topk, k: 0.1}
     evaluate: {every: 50}
   - name: expander, corrected
-    strategy: {name: gossip, preset: corrected, topology: {kind: regular, degree: 4}}
+    strategy: {name: gossip, preset: corrected, mean_of: all, topology: {kind: regular, degree: 4}}
     evaluate: {every: 15}
   - name: expander, corrected, top-10%
-    strategy: {name: gossip, preset: corrected, topology: {kind: regular, degree: 4}, consensus_lr: 0.2}
+    strategy: {name: gossip, preset: corrected, mean_of: all, topology: {kind: regular, degree: 4}, consensus_lr: 0.2}
     uplink: {codec: topk, k: 0.1}
     evaluate: {every: 50}
 

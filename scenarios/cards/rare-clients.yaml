@@ -32,7 +32,7 @@ compare:
   - {name: FedAU, strategy: {name: fedau}}
   - {name: FedAWE, strategy: {name: fedawe}}
   - {name: FedAvg with 1/p, strategy: {name: fedavg, normalise: inverse_probability}}
-  - {name: Gossip, strategy: {name: gossip, preset: churn, evaluate_nodes: 3}}
+  - {name: Gossip, strategy: {name: gossip, preset: churn, mean_of: all, evaluate_nodes: 3}}
   - {name: SCAFFOLD with strength, strategy: {name: scaffold}}
   - {name: FedAWE with clip, strategy: {name: fedawe, clip: 0.5}}
   - {name: Gossip with balance, strategy: {name: gossip, preset: rare, evaluate_nodes: 3}}

@@ -33,18 +33,18 @@ participation:
     - {share: 0.5, process: {kind: bernoulli, probabilities: 0.5}}
 
 strategy:
-  {name: fedstale, beta: 0.5, probabilities: estimated, weights: examples, server_weight_decay: 0.0005}
+  {name: fedstale, beta: 0.5, probabilities: estimated, cutoff: null, weights: examples, server_weight_decay: 0.0005}
 
 compare:
   - name: beta 0
     strategy:
-      {name: fedstale, beta: 0.0, probabilities: estimated, weights: examples, server_weight_decay: 0.0005}
+      {name: fedstale, beta: 0.0, probabilities: estimated, cutoff: null, weights: examples, server_weight_decay: 0.0005}
   - name: beta 0.5
     strategy:
-      {name: fedstale, beta: 0.5, probabilities: estimated, weights: examples, server_weight_decay: 0.0005}
+      {name: fedstale, beta: 0.5, probabilities: estimated, cutoff: null, weights: examples, server_weight_decay: 0.0005}
   - name: beta 1
     strategy:
-      {name: fedstale, beta: 1.0, probabilities: estimated, weights: examples, server_weight_decay: 0.0005}
+      {name: fedstale, beta: 1.0, probabilities: estimated, cutoff: null, weights: examples, server_weight_decay: 0.0005}
 
 evaluate: {every: 50, clients: all}
 

@@ -14,24 +14,24 @@ model: {name: lenet, init: caffe_xavier}
 
 client: {local_steps: 1, batch_size: 64, lr: 0.01, momentum: 0.9}
 
-strategy: {name: gossip, preset: tian2024, topology: {kind: regular, degree: 8}}
+strategy: {name: gossip, preset: tian2024, mean_of: all, topology: {kind: regular, degree: 8}}
 
 compare:
-  - {name: plain, strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}}}
-  - {name: corrected, strategy: {name: gossip, preset: tian2024, topology: {kind: regular, degree: 8}}}
+  - {name: plain, strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: regular, degree: 8}}}
+  - {name: corrected, strategy: {name: gossip, preset: tian2024, mean_of: all, topology: {kind: regular, degree: 8}}}
   - name: common start
-    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}, initialisation: common}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: regular, degree: 8}, initialisation: common}
   # The same three with the network and the solver that the authors had when they wrote the paper.
   - name: Caffe plain
-    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}, evaluate_nodes: 10}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: regular, degree: 8}, evaluate_nodes: 10}
     model: &lenet {name: "fedsim.cards.caffe:lenet", init: caffe_xavier}
     client: &solver {hooks: [{name: "fedsim.cards.caffe:Solver"}]}
   - name: Caffe corrected
-    strategy: {name: gossip, preset: tian2024, topology: {kind: regular, degree: 8}, evaluate_nodes: 10}
+    strategy: {name: gossip, preset: tian2024, mean_of: all, topology: {kind: regular, degree: 8}, evaluate_nodes: 10}
     model: *lenet
     client: *solver
   - name: Caffe common start
-    strategy: {name: gossip, preset: plain, topology: {kind: regular, degree: 8}, initialisation: common, evaluate_nodes: 10}
+    strategy: {name: gossip, preset: plain, mean_of: all, topology: {kind: regular, degree: 8}, initialisation: common, evaluate_nodes: 10}
     model: *lenet
     client: *solver
 

@@ -95,7 +95,7 @@ class FedHyper(Correction[ClientLrState]):
         The rescaling assumes that the learning rate follows the configured schedule. FedHyper adapts the rate during
         the run, so the rescaling would be wrong.
         """
-        if setting.rule.stores_updates and (setting.memory.of or setting.rule.memory_of) == "gradient":
+        if setting.rule.stores_updates and setting.memory.of != "update":
             text = (
                 "the value `gradient` rescales stored updates by client.schedule only, but fedhyper also changes the "
                 "learning rate"

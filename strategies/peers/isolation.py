@@ -7,7 +7,7 @@ import numpy as np
 from fedsim.core.contracts import Ids
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.graphs.sampled import Sampled, TopologyAmongPresent
-from fedsim.graphs.topology import EdgeList, Ring
+from fedsim.graphs.topology import EdgeList
 from fedsim.strategies.gossip import Gossip
 from fedsim.strategies.peers.exchange import GossipExchangeResult
 
@@ -36,14 +36,3 @@ def describe_isolation(rule: Gossip, mean: float) -> str | None:
         remedy += ", or lower `edge_drop_fraction`"
     fact = f"on average, {mean:.0%} of a round's training clients received no model (isolated_fraction)"
     return f"{fact}, so the models hardly mix; {remedy}"
-
-
-def describe_bare_ring(rule: Gossip) -> str | None:
-    """Return a note for a run with absent clients if it has gossip's defaults, which do not suit them."""
-    is_bare = rule.preset is None and rule.correction == "none" and isinstance(rule.topology, Ring)
-    if not is_bare or rule.name != "gossip" or rule.asynchronous is not None:
-        return None
-    return (
-        "`gossip` alone is a fixed ring without the variance correction; for absent clients, use `preset: churn`, or "
-        "`preset: rare` if some are absent more often than others"
-    )

@@ -10,11 +10,8 @@ import yaml
 import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import find_warnings, from_dict
-from fedsim.scenario.config_types import read_field_docstrings
-from fedsim.scenario.sections import MemoryOptions
 from fedsim.strategies.flower.builtin import build_strategy
 from tests.combinations.cases import write_data
 from tests.combinations.features import plugin
@@ -47,7 +44,7 @@ def list_warned_keys(scenario):
         ({"strategy": {"name": "fedavg", "correction": {"name": "mime-lite"}}}, "of dtype tier audit"),
         ({"strategy": "scaffold"}, "of"),
         ({"strategy": "mifa"}, ""),
-        ({"strategy": "mifa", "client": {"lr": 0.1}}, "of"),
+        ({"strategy": "mifa", "client": {"lr": 0.1}}, ""),
         ({"strategy": "mifa", "rounds": 1}, "audit"),
         ({"strategy": "fedar"}, "audit"),
         ({"strategy": {"name": "fedstale", "beta": "per_client"}}, "audit"),
@@ -59,12 +56,6 @@ def list_warned_keys(scenario):
 def test_exactly_the_ignored_memory_options_are_reported(sections, ignored):
     memory = {"of": "update", "dtype": "int8", "tier": "disk", "audit": 2}
     assert list_warned_keys(BASE | sections | {"memory": memory}) == [f"memory.{key}" for key in ignored.split()]
-
-
-def test_the_reference_names_the_strategies_that_do_not_rescale_by_default():
-    strategies = create_lazy_catalog("fedsim.strategies", "name")()
-    named = set(re.findall(r"\w+", read_field_docstrings(MemoryOptions)["of"])) & set(strategies)
-    assert named == {name for name in strategies if strategies[name].memory_of == "update"}
 
 
 @pytest.mark.slow

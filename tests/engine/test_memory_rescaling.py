@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -77,15 +76,12 @@ def test_step_schedule_matches_equivalent_decay(strategy: str, tmp_path: Path) -
     assert -1 <= end <= 0.3  # between the centers, nearer to the one who stays
 
 
-def test_fedstale_does_not_rescale_memories_by_default(tmp_path: Path) -> None:
+def test_fedstale_rescales_memories_like_fedvarp(tmp_path: Path) -> None:
     stale = {"name": "fedstale", "beta": 1}
     by_default = fedsim.run({**SCENARIO, "strategy": stale}, out=tmp_path / "default")
-    update = fedsim.run({**SCENARIO, "strategy": IP}, out=tmp_path / "varp", memory={"of": "update"})
-    gradient = fedsim.run({**SCENARIO, "strategy": stale}, out=tmp_path / "gradient", memory={"of": "gradient"})
-    varp = fedsim.run({**SCENARIO, "strategy": IP}, out=tmp_path / "varp-default")
-    assert sha(by_default) == sha(update)
-    assert sha(gradient) == sha(varp)
-    assert sha(by_default) != sha(varp)
+    update = fedsim.run({**SCENARIO, "strategy": stale}, out=tmp_path / "update", memory={"of": "update"})
+    varp = fedsim.run({**SCENARIO, "strategy": IP}, out=tmp_path / "varp")
+    assert sha(by_default) == sha(varp) != sha(update)
 
 
 @pytest.mark.parametrize(
@@ -144,17 +140,3 @@ def test_model_stops_moving_when_rate_reaches_zero(tmp_path: Path) -> None:
     ten, more = (fedsim.run(vanishing, out=tmp_path / str(rounds), rounds=rounds) for rounds in (10, 14))
     assert sha(ten) == sha(more)
     assert more.status == "completed"
-
-
-def test_run_of_release_0_1_resumes_without_rescaling(tmp_path: Path) -> None:
-    # Release 0.1 stored the deltas as sent. It had no key `memory.of`, so its metadata and scenario lack the key.
-    saved = {**SCENARIO, "checkpoint": {"every": 4}, "memory": {"of": "update"}}
-    whole = fedsim.run(saved, out=tmp_path / "whole", rounds=12)
-    half = fedsim.run(saved, out=tmp_path / "half")
-    note, scenario = half.folder / ".run.json", half.folder / "scenario.yaml"
-    metadata = json.loads(note.read_text())
-    del metadata["scenario"]["memory"]["of"]
-    note.write_text(json.dumps(metadata))
-    scenario.write_text(scenario.read_text().replace("  of: update\n", ""))
-    (half.folder / "summary.json").unlink()
-    assert sha(resume(half.folder, rounds=12)) == sha(whole)

@@ -19,7 +19,7 @@ CORNERS = {
     "model": {"name": "point", "init": [1 / 6] * 6},
     "client": {"local_steps": 1, "lr": 0.02},
     "groups": {f"c{client}": {"size": 1} for client in range(6)},
-    "strategy": {"name": "gossip"},
+    "strategy": {"name": "gossip", "preset": "plain"},
 }
 RING = [[i, (i + 1) % 6] for i in range(6)]
 SKEWED = {"kind": "edges", "pairs": RING + [[i, 0] for i in range(1, 5)], "directed": True}

@@ -35,7 +35,11 @@ APART = CHURN | {"rounds": 3, "strategy": "gossip", "participation": {"kind": "s
 @pytest.mark.usefixtures("quick_studies")
 def test_tables_name_the_entry_whose_clients_are_isolated(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    entries = {"ring": {}, "drawn": {"preset": "churn", "topology": {"degree": 2}}, "mail": {"asynchronous": {}}}
+    entries = {
+        "ring": {"preset": "plain"},
+        "drawn": {"preset": "churn", "topology": {"degree": 2}},
+        "mail": {"asynchronous": {}},
+    }
     compare = [{"name": "gossip", "label": label, **options} for label, options in entries.items()]
     (tmp_path / "s.yaml").write_text(yaml.safe_dump(APART | {"compare": compare, "devices": None}))
     assert main(["compare", "s.yaml", "--seeds", "1", "--parallel", "1", "--out", "out"]) == 0

@@ -26,6 +26,7 @@ def steps_to_half(folder: Path, hidden: list[int], seed: int, limit: int, **stra
         "client": {"local_steps": 1, "batch_size": 16, "lr": 0.1},
         "strategy": {
             "name": "gossip",
+            "preset": "plain",
             "topology": {"kind": "regular", "degree": 8},
             "evaluate_nodes": 10,
             "spectral_window": 1,

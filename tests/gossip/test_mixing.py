@@ -214,7 +214,7 @@ def test_changing_graphs_change_and_fixed_ones_do_not() -> None:
 
 
 def test_presets_set_defaults() -> None:
-    assert (Gossip(preset="plain").correction, Gossip().correction) == ("none", "none")
+    assert (Gossip(preset="plain").correction, Gossip().correction) == ("none", "variance")
     assert Gossip(preset="corrected").correction == "variance"
     chosen = Gossip(preset="tian2024", self_weight=0.25)
     assert (chosen.correction, chosen.self_weight, chosen.target) == ("variance", 0.25, "neighbours")

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 PLUGINS = Path(__file__).with_name("plugins.py")
 FULL = {"participation": {"kind": "full"}, "rounds": 3}
-COMPLETE = {"name": "gossip", "topology": {"kind": "complete"}, "initialisation": "common"}
+COMPLETE = {"name": "gossip", "preset": "plain", "topology": {"kind": "complete"}, "initialisation": "common"}
 NORMED = {"model.name": f"{MODULE}:Normed", "data.client": None, "data.features": ["a", "b"], "data.clients": 2}
 DIGITS = {
     "name": "digits",
@@ -28,7 +28,7 @@ DIGITS = {
     "data": {"dataset": "digits", "clients": 4},
     "model": {"name": "mlp", "hidden": [4]},
     "client": {"local_steps": 2, "batch_size": 8, "lr": 0.2},
-    "strategy": {"name": "gossip"},
+    "strategy": {"name": "gossip", "preset": "plain"},
     "engine": {"kind": "serial"},
 }
 FEATURES = {

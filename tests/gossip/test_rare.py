@@ -156,9 +156,9 @@ def test_score_describes_the_clients_that_stay(run, caplog):
         "groups": {"stay": {"size": 6}, "tail": {"leaves_at": 3}},
         "strategy": {"name": "gossip", "preset": "churn", "evaluate_nodes": 4},
     }
-    active = run(scenario, {"strategy.mean_of": "active"})
+    active = run(scenario)
     assert "mean model" not in caplog.text
-    everyone = run(scenario)
+    everyone = run(scenario, {"strategy.mean_of": "all"})
     assert "80% of the mean model" in caplog.text
     np.testing.assert_array_equal(active.arrays["nodes"], everyone.arrays["nodes"])
     final = active.run.final
@@ -190,7 +190,7 @@ def test_balance_multiplies_unequal_client_weights():
 @pytest.mark.parametrize(("trained", "warns"), [(7, True), (8, False)])
 def test_warning_needs_more_than_a_fifth(trained, warns, run, caplog):
     keys = {"data.centers": [[0.0]] * 10, "model.init": [1.0], "participation.cohorts": [list(range(trained))]}
-    run(CHURN, keys | {"rounds": 1})
+    run(CHURN, keys | {"rounds": 1, "strategy.mean_of": "all"})
     assert ("strategy.mean_of" in caplog.text) == warns
 
 

@@ -28,7 +28,13 @@ POINTS: dict[str, Any] = {
     "data": {"dataset": "quadratic", "centers": [[0.0] * 4] * 2},
     "model": {"name": "point", "init": [[1, 2, 3, 4], [4, 1, 2, 3]]},
     "client": {"lr": 0},
-    "strategy": {"name": "gossip", "topology": {"kind": "complete"}, "mixing": "uniform", "tensors": "all"},
+    "strategy": {
+        "name": "gossip",
+        "preset": "plain",
+        "topology": {"kind": "complete"},
+        "mixing": "uniform",
+        "tensors": "all",
+    },
 }
 DIGITS: dict[str, Any] = {
     "name": "digits",
@@ -103,7 +109,7 @@ def test_mean_model_follows_gradient_descent(tmp_path: Path) -> None:
         "data": {"dataset": "quadratic", "centers": centers},
         "model": {"name": "point", "init": [[float(k * k), 0.0] for k in range(6)]},
         "client": {"lr": 0.25},
-        "strategy": {"name": "gossip", "topology": {"kind": "ring"}},
+        "strategy": {"name": "gossip", "preset": "plain"},
     }
     run = fedsim.run(scenario, out=tmp_path / "run")
     start, goal = np.mean([[k * k, 0.0] for k in range(6)], axis=0), np.mean(centers, axis=0)

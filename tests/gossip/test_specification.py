@@ -14,7 +14,7 @@ from tests.strategies.local_methods.conftest import TABLE
 PATH = {
     "rounds": 4,
     "participation": {"kind": "schedule", "cohorts": [[0, 1, 2], [0, 1], [0, 2], [0, 1, 2]]},
-    "strategy": {"name": "gossip", "topology": {"kind": "path"}},
+    "strategy": {"name": "gossip", "preset": "plain", "topology": {"kind": "path"}},
 }
 QUADRATIC = PATH | {
     "name": "trace",
@@ -43,7 +43,7 @@ ABSENCES = QUADRATIC | {
     "model": {"name": "point", "init": (-CENTERS[::-1]).tolist()},
     "devices": {"steps_per_s": 2, "up_bytes_per_s": 4, "down_bytes_per_s": 8, "jitter": 0.3},
     "participation": {"kind": "bernoulli", "probabilities": 0.7},
-    "strategy": {"name": "gossip", "topology": {"kind": "ring"}, "edge_drop_fraction": 0.2},
+    "strategy": {"name": "gossip", "preset": "plain", "topology": {"kind": "ring"}, "edge_drop_fraction": 0.2},
 }
 
 

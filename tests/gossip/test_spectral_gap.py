@@ -14,10 +14,10 @@ pytestmark = pytest.mark.slow
 
 RULES = {
     "path": Gossip(topology=topology.PathGraph()),
-    "bipartite": Gossip(self_weight=0),
+    "bipartite": Gossip(preset="plain", self_weight=0),
     "star": Gossip(topology=topology.Star(), mixing="uniform"),
     "regular": Gossip(topology=topology.Regular()),
-    "ring with dropped edges": Gossip(edge_drop_fraction=0.2),
+    "ring with dropped edges": Gossip(preset="plain", edge_drop_fraction=0.2),
     "sampled": Gossip(preset="churn"),
     "one peer": Gossip(topology=topology.OnePeerExponential()),
     "directed ring": Gossip(
@@ -33,7 +33,7 @@ def build_window(rule, count, absent=0):
 
 @pytest.mark.parametrize("count", [1000, pytest.param(10_000, marks=pytest.mark.full)])
 def test_gap_of_a_large_ring(count):
-    gap = compute_spectral_gap(build_window(Gossip(), count), count)
+    gap = compute_spectral_gap(build_window(Gossip(preset="plain"), count), count)
     assert gap == pytest.approx(2 / 3 * (1 - np.cos(2 * np.pi / count)), rel=1e-4)
 
 

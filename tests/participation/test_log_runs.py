@@ -124,7 +124,9 @@ def test_a_run_warns_if_the_log_leaves_out_over_a_fifth(ends, sections, warns, c
     assert ("of 10 clients never train" in caplog.text) == warns
 
 
-@pytest.mark.parametrize(("strategy", "words"), [("fedvarp", "stored updates"), ("gossip", "mean_of")])
+@pytest.mark.parametrize(
+    ("strategy", "words"), [("fedvarp", "stored updates"), ({"name": "gossip", "mean_of": "all"}, "mean_of")]
+)
 @pytest.mark.parametrize("rounds", [6, 7])
 def test_departures_are_reported_if_the_run_ends_before_the_trace_repeats(strategy, words, rounds, caplog):
     fedsim.run(describe([10, 10, 60, 60], participation=TRACE, strategy=strategy, rounds=rounds), out="a")

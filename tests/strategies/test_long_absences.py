@@ -1,4 +1,4 @@
-"""`cutoff` bounds estimated weights, and a run warns where a default lets one update outweigh the others."""
+"""`cutoff` bounds estimated weights, and a run warns where its absence lets one update outweigh the others."""
 
 from dataclasses import dataclass
 
@@ -77,13 +77,12 @@ def test_the_cutoff_follows_a_subclass_but_not_a_change_of_strategy():
 @pytest.mark.parametrize(
     ("overrides", "keys"),
     [
-        ([], ["memory.of"]),
+        ([], []),
         (["memory.of=update"], []),
         (["memory.of=gradient"], []),
-        (["client.lr_decay=0.95"], []),
+        (["client.lr_decay=1", "memory.of=gradient"], []),
         (["strategy={name: fedvarp}"], []),
         (["strategy={name: fedavg, cutoff: 5}"], ["strategy.cutoff"]),
-        (["strategy={name: fedavg}", "compare=[fedavg, fedstale]"], ["strategy.name", "compare.1.memory.of"]),
     ],
 )
 def test_warnings_before_the_run(overrides, keys):

@@ -53,7 +53,6 @@ def test_an_added_method_is_judged_and_shown_beside_the_records(tmp_path, monkey
         file.unlink()
 
     printed = study("reproduce", CARD, "--add=./mine.py:Same")
-    assert (printed + caplog.text).count("memory.of") >= 1
     assert "Verdict on My rule" in printed
     saved = json.loads(Path("out/card.json").read_text())
     values = {one["label"]: one["measures"]["test_accuracy"]["values"] for one in saved["comparison"]["strategies"]}

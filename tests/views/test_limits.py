@@ -50,13 +50,8 @@ def test_a_comparison_shows_each_limit_once_also_if_it_trains_nothing(caplog):
     keys = DEADLINE | {"compare": ["fedavg", "gossip"], "evaluate": {"clients": "all"}}
     for _ in range(2):
         printed = unwrap(study("compare", keys, "--seeds=2", "--details"))
-        for text in ("12 of 24", "3 of 6", "preset: rare", "test_per_client"):
+        for text in ("12 of 24", "3 of 6", "test_per_client"):
             assert (printed + caplog.text).count(text) == printed.partition("Result of")[2].count(text) == 1
     assert "12 of 24" in call("table", "out")
     fedsim.compare("trial.yaml", seeds=2, out="out")
     assert caplog.text.count("test_per_client") == 1
-
-
-@pytest.mark.parametrize("keys", [{"strategy.preset": "plain"}, {"participation": {"kind": "full"}}])
-def test_a_chosen_ring_or_one_without_absences_gets_no_advice(keys):
-    assert "bare_gossip" not in fedsim.run(BASE | {"strategy": "gossip"}, rounds=1, **keys).summary["limits"]

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import MISSING, dataclass, fields, replace
+from dataclasses import dataclass, fields, replace
 from functools import cache, cached_property, lru_cache, reduce
 from operator import ior
 from pathlib import Path
@@ -36,7 +36,7 @@ from fedsim.analysis.results.variance import (
 )
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
-from fedsim.core.config.serialization import FORMER_DEFAULTS, serialize_config_value
+from fedsim.core.config.serialization import FORMER_DEFAULTS, get_unhashed_value, serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.client_scores import SHARED_TEST_SET
@@ -91,12 +91,7 @@ Coordinates = tuple[str, ...]
 def list_later_defaults() -> frozenset[tuple[str, str]]:
     """Return the (option, value) pairs that an older release could not write, because it lacked the option."""
     later = (field for cls in list_config_classes(Scenario) for field in fields(cls) if field.metadata.get("later"))
-    defaults = (
-        flatten_settings(
-            serialize_config_value(f.default if f.default_factory is MISSING else f.default_factory()), f.name
-        )
-        for f in later
-    )
+    defaults = (flatten_settings(serialize_config_value(get_unhashed_value(f)), f.name) for f in later)
     former = {(key, value) for key, (_, value) in FORMER_DEFAULTS.items()}
     return frozenset(pair for flat in defaults for pair in flat.items()) | former
 

@@ -71,7 +71,7 @@ strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
   normalise: participants   # or population, or inverse_probability (unbiased)
   weights: uniform          # or examples, to weight clients by their size as in McMahan et al.
-  server_lr: 1.0
+  # server_lr: 1.0          # the default is the optimizer's
   # server_optimizer: {kind: adam}            # or momentum, yogi, amplify, fedhyper, ...
 
 # server: {average_rounds: 10}                # score and save an average of the server's recent models

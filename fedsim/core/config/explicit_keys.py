@@ -37,6 +37,29 @@ class TracksExplicitKeys:
         """Return whether the user set a config key explicitly, even to its default value."""
         return key in self._explicit_keys
 
+    @property
+    def implied_defaults(self) -> Mapping[str, Any]:
+        """The defaults that follow from other keys, such as an optimizer's learning rate."""
+        return {}
+
+    def apply_implied_defaults(self) -> None:
+        """Give these defaults to the keys that the user did not set. `__post_init__` calls this."""
+        for key, value in self.implied_defaults.items():
+            if not self.was_key_set_by_user(key):
+                object.__setattr__(self, key, value)
+
+
+def get_implied_defaults(config: object) -> Mapping[str, Any]:
+    """Return the defaults of any config that follow from its other keys."""
+    return config.implied_defaults if isinstance(config, TracksExplicitKeys) else {}
+
+
+def list_implied_keys(config: object) -> list[str]:
+    """Return the keys of any config whose values follow from its other keys, because the user did not set them."""
+    if not isinstance(config, TracksExplicitKeys):
+        return []
+    return [key for key in config.implied_defaults if not config.was_key_set_by_user(key)]
+
 
 def get_presets(cls: type) -> Mapping[str, Mapping[str, Any]]:
     """Return the options that each value of a config class's key `preset` stands for."""

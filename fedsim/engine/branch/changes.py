@@ -161,7 +161,7 @@ def _raises_update_age(parent: Scenario, branch: Scenario) -> bool:
 def _rescales_residuals(parent: Scenario) -> bool:
     if parent.uplink is None or parent.uplink.feedback == "none":
         return False
-    return (parent.memory.of or parent.strategy.memory_of) == "gradient"
+    return parent.memory.of != "update"
 
 
 def _selects_ahead(scenario: Scenario) -> bool:

@@ -324,9 +324,10 @@ class Experiment:
     def rescales_stored_updates(self) -> bool:
         """Whether the clients' stored updates are rescaled when the learning rate changes between rounds."""
         scenario = self.scenario
+        reuses_updates = self.stores_updates or scenario.strategy.reuses_updates
         if self.branch is not None and self.branch.rates is not None:
-            return self.stores_updates and (scenario.memory.of or scenario.strategy.memory_of) == "gradient"
-        return self.stores_updates and scenario.rescales_stored_updates
+            return reuses_updates and scenario.memory.of != "update"
+        return reuses_updates and scenario.rescales_stored_updates
 
     @property
     def client_stored_vector_names(self) -> tuple[str, ...]:

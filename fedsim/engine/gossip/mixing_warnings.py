@@ -9,9 +9,9 @@ import numpy as np
 
 from fedsim.engine.gossip.loop import GossipLoop
 from fedsim.engine.round.feature import GossipRecord, RoundFeature
-from fedsim.metrics.limits import BARE_GOSSIP, ISOLATION
+from fedsim.metrics.limits import ISOLATION
 from fedsim.participation.departures import Departures
-from fedsim.strategies.peers.isolation import describe_bare_ring, describe_isolation
+from fedsim.strategies.peers.isolation import describe_isolation
 from fedsim.strategies.peers.mean_model import describe_inactive
 from fedsim.strategies.peers.shares import describe_favoring_graph
 
@@ -35,9 +35,6 @@ class MixingWarnings(RoundFeature):
             self.loop.warn("favoring_graph", f"strategy.topology: warning: {text}")
 
     def after_step(self, record: GossipRecord) -> None:
-        text = describe_bare_ring(self.loop.strategy.rule)
-        if text and len(record.outcome.cohort) < len(self.loop.experiment.population.training_clients):
-            self.loop.keep_limit(BARE_GOSSIP, text)
         network = self.loop.strategy.rule.asynchronous
         pending = self.loop.progress.gossip.pending
         if network is None or network.max_waiting is not None or self._has_warned:

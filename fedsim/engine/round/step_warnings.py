@@ -62,7 +62,7 @@ def _find_dominant_client(rule: Rule | None, outcome: RoundResult, population: P
     if dominates and estimates[top] >= LONG_INTERVAL and read_traits(rule).cutoff in (None, ABSENT):
         cause = f"client {clients[top]} has the estimated weight 1/p = {estimates[top]:.0f} after a long absence"
         effect = f"its update {verb} as {shares[top]:.3g} full rounds"
-        yield "cutoff", f"{cause}, so {effect}; set `cutoff` to bound the weight (FedAU uses 50)"
+        yield "cutoff", f"{cause}, so {effect}; remove `cutoff: null` to bound the weight"
 
 
 def _find_stall(outcome: RoundResult, population: Population, last_seen: Ids) -> Iterator[tuple[str, str]]:

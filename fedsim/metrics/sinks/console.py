@@ -15,7 +15,7 @@ from fedsim.metrics.declarations import is_shown, select_metrics
 from fedsim.metrics.doubts import NOTICE_KINDS, WARM_START
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
-from fedsim.metrics.limits import BARE_GOSSIP, describe_shortfalls, read_limits
+from fedsim.metrics.limits import describe_shortfalls
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.missing_tenths import describe_missing_tenths
@@ -280,9 +280,6 @@ def format_run_result(
         table["baseline"] = baseline
     if shortfalls := describe_shortfalls(end.summary):
         table["attendance"] = "; ".join(shortfalls)
-    # The run has logged its other limits.
-    if bare := read_limits(end.summary).get(BARE_GOSSIP):
-        table["strategy"] = bare
     if privacy := end.summary.get("privacy"):
         table |= describe_guarantee(privacy)
         if "dp_epsilon_by_tenth.1" not in final:

@@ -39,6 +39,8 @@ class AdaBelief(UpdateTransform):
 
     is_adaptive: ClassVar[bool] = True
 
+    default_lr: ClassVar[float] = 0.01
+
     kind: Literal["adabelief"] = "adabelief"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9
     """The decay rate of the moving average of updates."""

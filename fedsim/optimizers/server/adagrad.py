@@ -33,6 +33,8 @@ class Adagrad(UpdateTransform):
 
     is_adaptive: ClassVar[bool] = True
 
+    default_lr: ClassVar[float] = 0.1
+
     kind: Literal["adagrad"] = "adagrad"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.0
     """The decay rate of the moving average of updates; the paper uses 0."""

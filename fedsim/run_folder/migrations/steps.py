@@ -16,7 +16,7 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
-from fedsim.run_folder.migrations import records, removed_search, stored_updates, text_encodings
+from fedsim.run_folder.migrations import method_defaults, records, removed_search, stored_updates, text_encodings
 from fedsim.run_folder.migrations.releases import RELEASES
 from fedsim.run_folder.migrations.stored_run import StoredRun
 
@@ -32,6 +32,7 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         stored_updates.keep_unscaled_updates,
     ],
     11: [
+        method_defaults.keep_method_defaults,
         text_encodings.write_detected_encodings,
         removed_search.drop_race,
     ],

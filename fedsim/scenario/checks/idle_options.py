@@ -44,6 +44,8 @@ def _list_idle_options(scenario: Scenario, section: str) -> Iterator[IdleOption]
         memory = replace(scenario.memory, of="gradient", dtype="bfloat16")
         for name, reason in find_ineffective_memory_options(replace(scenario, compare=(), memory=memory)):
             yield f"memory.{name}", _MEMORY_SWITCHES, reason
+        if scenario.client.has_constant_lr:
+            yield "memory.of", _MEMORY_SWITCHES, "the clients' learning rate is constant"
 
 
 def _list_idle_rule_options(rule: Strategy) -> Iterator[IdleOption]:

@@ -1,4 +1,4 @@
-"""Find the options under `memory:` that have no effect in a scenario, or whose default does harm."""
+"""Find the options under `memory:` that have no effect in a scenario."""
 
 from __future__ import annotations
 
@@ -24,10 +24,8 @@ def find_ineffective_memory_options(scenario: Scenario) -> Iterator[tuple[str, s
     stores_vectors = stores_updates or any(hook.stored_vectors for hook in hooks)
     stores_state = _stores_personal_models(scenario) or any(overrides(hook, "declare_state") for hook in hooks)
     nothing_stored = f"{name} stores no client updates"
-    if memory.of is not None and not stores_updates:
+    if memory.of is not None and not (stores_updates or scenario.strategy.reuses_updates):
         yield "of", nothing_stored
-    elif memory.of is not None and scenario.client.has_constant_lr and not scenario.sweep:
-        yield "of", "the clients' learning rate is constant"
     if memory.dtype != "float32" and not stores_vectors:
         yield "dtype", nothing_stored
     # Other state uses the same tier, but keeps its own type.
@@ -37,27 +35,6 @@ def find_ineffective_memory_options(scenario: Scenario) -> Iterator[tuple[str, s
         yield "audit", f"{name} keeps no running mean of the clients' stored vectors"
     elif memory.audit is not None and memory.audit > scenario.rounds:
         yield "audit", f"the run ends after {scenario.rounds} rounds"
-
-
-def explain_outsized_stored_updates(scenario: Scenario) -> str | None:
-    """Return a warning if the clients' rate falls more than tenfold, and stored updates keep their size by default."""
-    strategy = scenario.strategy
-    client = scenario.client
-    keeps_size = strategy.stores_updates and scenario.memory.of is None and strategy.memory_of == "update"
-    if not keeps_size or client.has_constant_lr or read_traits(strategy.rule).beta == 0:
-        return None
-    peak = 0.0
-    for round in (*range(1, scenario.rounds, 1 + scenario.rounds // 2000), scenario.rounds):
-        rate = client.get_lr(round)
-        peak = max(peak, rate)
-        if peak > 10.000001 * rate:
-            name = read_traits(strategy).name
-            return (
-                f"the clients' learning rate falls more than tenfold by round {round:,}, but {name} uses "
-                "stored updates as they were sent, so old ones outweigh new ones; set `gradient` to rescale them, or "
-                "`update` to hide this warning"
-            )
-    return None
 
 
 def _stores_updates(scenario: Scenario) -> bool:

@@ -27,7 +27,7 @@ from fedsim.scenario.checks.idle_settings import (
     find_rounds_at_zero_rate,
     list_trace_clocks,
 )
-from fedsim.scenario.checks.memory_warnings import explain_outsized_stored_updates, find_ineffective_memory_options
+from fedsim.scenario.checks.memory_warnings import find_ineffective_memory_options
 from fedsim.scenario.checks.no_participants import explain_why_no_client_update_arrives
 from fedsim.scenario.checks.privacy_validity import list_uncovered_uses
 from fedsim.scenario.checks.strategy.gossip import find_ineffective_gossip_options
@@ -163,8 +163,6 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
 
 def _find_idle_settings(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield the warnings that an entry of `compare:` can cause without setting their key."""
-    if outsized := explain_outsized_stored_updates(scenario):
-        yield ("memory", "of"), outsized
     yield from find_metric_clashes(scenario)
     yield from find_late_rounds(scenario)
     yield from find_draws_of_absent_groups(scenario)

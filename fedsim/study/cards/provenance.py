@@ -21,6 +21,7 @@ from fedsim.core import ClientData
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.needs import has_server
 from fedsim.core.state_serialization import flatten_state
+from fedsim.core.strategy_traits import read_traits
 from fedsim.core.traits import ABSENT
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.traits import read_data_traits
@@ -40,6 +41,8 @@ _SUMMARY_KEYS = (
     *("scenario_hash", "schedule_hash", "params_sha256", "machine", "versions", "objective_tv", "virtual_s"),
     *("attendance", "label_shift", "limits", "score", "definitions"),
 )
+_UNSCALED_IF_UNHASHED = ("ace", "ca2fl", "fedstale", "fedstale_async", "fedsteer", "mimic")
+"""The rules for which a record without `memory.of` stands for `update`."""
 _TIMES = ("round_s", "evaluate_s", "probe_s")
 _TRAFFIC = ("bytes_up", "bytes_down", "bytes_exchanged")
 
@@ -107,6 +110,11 @@ def hash_protocol(run: PlannedRun) -> str:
         inputs = [file for file in inputs if file.key not in (("data", "path"), ("data", "dataset"))]
         settings["data"].pop("path", None)
     replace_paths_with_hashes(settings, inputs)
+    if (
+        read_traits(run.scenario.strategy.rule).name in _UNSCALED_IF_UNHASHED
+        and not run.scenario.client.has_constant_lr
+    ):
+        settings["memory"]["of"] = "gradient" if run.scenario.rescales_stored_updates else None
     on_cpu = use_node_count_of_cpu(run.scenario) if run.has_default_nodes else run.scenario
     settings |= {"engine": on_cpu.engine.nodes, "checkpoint": None}
     kept = {key: value for key, value in settings.items() if key not in UNHASHED_SECTIONS and value is not None}

@@ -13,6 +13,7 @@ from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError, Strategy
+from fedsim.core.config.explicit_keys import get_implied_defaults, list_implied_keys
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.config.serialization import format_option_value_for_label, get_config_options, serialize_config_value
 from fedsim.core.strategy_traits import read_traits
@@ -257,7 +258,7 @@ def append_scenario_variants(
         entries = (
             yaml_node_to_python_value(listed.node)
             if listed is not None
-            else [serialize_config_value(scenario.strategy)]
+            else [serialize_config_value(scenario.strategy, implied=False)]
         )
     else:
         entries = _to_strategy_list(strategies)
@@ -316,8 +317,11 @@ def build_strategy_label(rule: Strategy, without: Container[str] = ()) -> str:
 
 def _list_non_default_options(rule: Strategy) -> Iterator[tuple[str, Any]]:
     """Yield the (name, value) of each strategy option that differs from its default. These appear in its label."""
-    preset = read_traits(rule).preset_values
+    preset = {**get_implied_defaults(rule), **read_traits(rule).preset_values}
+    implied = list_implied_keys(rule)
     for field in fields(rule):
+        if field.name in implied:
+            continue
         default = field.default_factory() if field.default_factory is not MISSING else field.default
         value = getattr(rule, field.name)
         if field.name != "name" and field.init and (value != default or value != preset.get(field.name, value)):
@@ -373,7 +377,7 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
         node = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ("compare", str(position)))
         written = {replace_key_aliases(f"strategy.{key}") for key in getattr(node, "entries", ())}
         # A rule object or a saved scenario lists every option, so only its values show what the user chose.
-        if written >= {f"strategy.{key}" for key in get_config_options(entry)}:
+        if written >= {f"strategy.{key}" for key in get_config_options(entry, implied=False)}:
             written = set()
         keys[name] = tuple(written | {f"strategy.{key}" for key, _ in _list_non_default_options(entry)})
     return keys
@@ -385,7 +389,7 @@ def replace_strategy(scenario: Scenario, rule: Strategy, name: str) -> Scenario:
     Raises ScenarioError with every reason why the strategy does not fit the scenario.
     """
     mapping = {key: value for key, value in to_mapping(unset_gpu_nodes(scenario)).items() if key not in STUDY_SECTIONS}
-    mapping["strategy"] = serialize_config_value(rule)
+    mapping["strategy"] = serialize_config_value(rule, implied=False)
     mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # Names are limited to 200 characters.
     try:
         return rebuild(mapping, scenario.folder, _list_entry_references(scenario, rule))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from fedsim.compression import Codec
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig, Strategy
+from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.users_members import get_function, is_used_by_own_methods, list_users_members
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.peers import is_gossip
@@ -35,6 +36,16 @@ def check_tracking_uses_plain_sgd(strategy: Strategy, client: LocalTrainingConfi
         yield ("client", "momentum"), f"{text}; remove this key, or turn tracking off"
 
 
+def fit_to_codec(strategy: Strategy, uplink: Codec) -> Strategy:
+    """Return gossip without a `preset` under the one that a codec allows, and any other strategy as it is."""
+    if not is_gossip(strategy) or isinstance(uplink, NoCompression):
+        return strategy
+    if strategy.preset != "churn" or strategy.was_key_set_by_user("preset"):
+        return strategy
+    written = get_config_options(strategy, preset=True, implied=False)
+    return type(strategy)(**written, preset="corrected")
+
+
 @register_check("uplink", for_each_strategy=True)
 def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> ProblemIterator:
     """Reject what the public copies of CHOCO-SGD replace or cannot follow."""
@@ -50,7 +61,9 @@ def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> Problem
 
     if isinstance(uplink, NoCompression):
         return
-    for key, remedy in list_mean_changes(strategy):
+    fitted = fit_to_codec(strategy, uplink)
+    assert is_gossip(fitted)
+    for key, remedy in list_mean_changes(fitted):
         text = "does not keep the mean of all models, on which compressed gossip relies"
         yield ("strategy", key), f"{text}; {remedy}, or remove `uplink`"
 
