@@ -71,7 +71,7 @@ def hash_input_files(scenario: Scenario, known: Sequence[HashedInputFile] = ()) 
 
 
 def _may_be_unrecorded(item: HashedInputFile) -> bool:
-    # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
+    # A record may list fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
     if item.key == ("client", "app"):
         return True
     # A record may list only those files of a model on the hub that the cache held. They pin its revision.
@@ -85,7 +85,7 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None =
     ----------
     scenario : the scenario to hash.
     inputs : the hashes of the scenario's input files. By default, the files are read and hashed. Pass an empty tuple
-        to hash only the file names, as release 0.1 did.
+        to hash only the file names.
 
     Returns
     -------
@@ -104,22 +104,6 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInputFile] | None =
     True
     """
     return _hash_settings(_collect_hashed_settings(scenario, inputs))
-
-
-def list_current_and_legacy_hashes(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[str, str, str]:
-    """Return all hashes that can identify a stored run of a scenario, including those of earlier fedsim releases.
-
-    There are three hashes:
-
-    - the current scenario hash;
-    - the same hash, computed from the names of the input files instead of their contents;
-    - the hash that release 0.1 computed.
-    """
-    by_name = _collect_hashed_settings(scenario, ())
-    release_0_1 = dict(by_name)
-    if scenario.devices is not None and scenario.devices.batch_size is None:  # Release 0.2 added this key to the hash.
-        release_0_1["devices"] = {key: value for key, value in by_name["devices"].items() if key != "batch_size"}
-    return scenario_hash(scenario, inputs), _hash_settings(by_name), _hash_settings(release_0_1)
 
 
 def _hash_settings(settings: Mapping[str, Any]) -> str:

@@ -16,7 +16,15 @@ from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
 from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
-from fedsim.run_folder.migrations import method_defaults, records, removed_search, stored_updates, text_encodings
+from fedsim.run_folder.migrations import (
+    client_files,
+    image_folders,
+    method_defaults,
+    records,
+    removed_search,
+    stored_updates,
+    text_encodings,
+)
 from fedsim.run_folder.migrations.releases import RELEASES
 from fedsim.run_folder.migrations.stored_run import StoredRun
 
@@ -35,6 +43,9 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         method_defaults.keep_method_defaults,
         text_encodings.write_detected_encodings,
         removed_search.drop_race,
+        client_files.keep_positions,
+        client_files.keep_plain_edges,
+        image_folders.keep_folders_as_classes,
     ],
 }
 """For the scenario, which a folder holds twice: in .run.json and in scenario.yaml."""
