@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 
 from fedsim.analysis.results.definitions import find_mixed_definitions
-from fedsim.analysis.results.earlier_doubts import find_probe_doubt, infer_doubts
 from fedsim.analysis.results.methods import NUM_COLORS, assign_styles
 from fedsim.analysis.results.own_runs import PlannedRow
 from fedsim.analysis.results.recorded import RecordedRow
@@ -58,6 +57,7 @@ from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.run_folder.discovery import read_replaced_runs
+from fedsim.run_folder.migrations.doubts import find_probe_doubt, infer_doubts
 from fedsim.scenario import Scenario
 from fedsim.scenario.config_types import list_config_classes
 from fedsim.scenario.paper_names import (
