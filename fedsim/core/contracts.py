@@ -23,9 +23,16 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Lt
 
-from fedsim.core.aggregation_requests import ClientDots, ClientRows, Dot, LinearSum, SumRequest, Sums, Vector
+from fedsim.core.aggregation_requests import ClientDots as ClientDots
+from fedsim.core.aggregation_requests import ClientRows as ClientRows
+from fedsim.core.aggregation_requests import Dot as Dot
+from fedsim.core.aggregation_requests import LinearSum as LinearSum
+from fedsim.core.aggregation_requests import SumRequest as SumRequest
+from fedsim.core.aggregation_requests import Sums as Sums
+from fedsim.core.aggregation_requests import Vector as Vector
 from fedsim.core.attackers import Attackers
-from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks, ClientInstructions
+from fedsim.core.client_hooks import NO_INSTRUCTIONS, OWN_MODEL, ClientHooks
+from fedsim.core.client_hooks import ClientInstructions as ClientInstructions
 from fedsim.core.client_names import ClientNames
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
@@ -38,8 +45,6 @@ from fedsim.core.schedule import AnySchedule
 from fedsim.core.server_context import NO_SERVER, ServerContext
 from fedsim.core.server_context import ConstantDuringRun as ConstantDuringRun
 from fedsim.core.server_optimizer import ServerOptimizer
-
-__all__ = ["ClientDots", "ClientInstructions", "ClientRows", "Dot", "LinearSum", "SumRequest", "Sums", "Vector"]
 
 Ids = npt.NDArray[np.int64]
 Parameters = npt.NDArray[np.float32]

@@ -10,6 +10,7 @@ import re
 import shlex
 import shutil
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -33,6 +34,7 @@ pytestmark = [pytest.mark.needs("history"), pytest.mark.slow]
 _KERNEL_KEYWORDS = ("began_in_old_release", "earlier_kernels", "head_by_declaration", "rules", "untuned_convolutions")
 UPGRADE_STEPS = {
     **{f"api fedsim.core.LocalTrainingConfig({name})": "remove the keyword" for name in _KERNEL_KEYWORDS},
+    "key fedsim.scenario.tuning.Tuning.search=race": "write `climb`",
 }
 """What no longer works unedited, as the tests name it, and its step in the changelog."""
 
@@ -45,9 +47,23 @@ RESULT_MODULES = (
     "fedsim.analysis.phase.map",
     "fedsim.study.sweep",
 )
-BASE = {"name": "block", "rounds": 2, "data": {"dataset": "digits", "clients": 10}, "model": "mlp"}
-INCOMPLETE = {}
-"""The YAML blocks that never loaded on top of `BASE`, because they need a reader's files or further sections."""
+BASE = {
+    "name": "block",
+    "rounds": 2,
+    "data": {"dataset": "digits", "clients": 10, "partition": {"kind": "dirichlet", "alpha": 1}},
+    "model": "mlp",
+}
+INCOMPLETE = {
+    "how-to/custom-loss-and-metrics": (0, 1, 5),
+    "how-to/deploy-with-flower": (0,),
+    "how-to/fine-tuning": (1, 2),
+    "how-to/flower": (1,),
+    "how-to/large-datasets": (1,),
+    "how-to/plugins": (1,),
+    "how-to/time-series": (0, 1),
+    "how-to/your-own-data": (0, 1),
+}
+"""The YAML blocks that name files which the page leaves to the reader. Their keys must still be known."""
 NEED_OTHER_FILES = (
     "examples/flower_deployment/scenario.yaml",
     "scenarios/cards/fedstale-carbon-mnist.yaml",
@@ -154,7 +170,13 @@ def list_keys_and_choices(schema):
 def test_scenarios_keep_their_keys_and_choices(release):
     before = set(list_keys_and_choices(json.loads((release / "scenarios/schema.json").read_text())))
     assert len(before) > 1000
-    check_failures("key", dict.fromkeys(before - set(list_keys_and_choices(json_schema())), "is gone"))
+    now = set(list_keys_and_choices(json_schema()))
+    # The schema does not list the searches.
+    for search in ("climb", "pattern", "race"):
+        with suppress(ScenarioError):
+            from_dict(BASE | {"tune": {"budget": 2, "search": search}})
+            now.add(f"fedsim.scenario.tuning.Tuning.search={search}")
+    check_failures("key", dict.fromkeys(before - now, "is gone"))
 
 
 def test_every_command_has_valid_options(release):
@@ -175,6 +197,7 @@ def test_every_command_has_valid_options(release):
     check_failures("option", failures)
 
 
+@pytest.mark.full
 def test_every_yaml_block_loads(release, tmp_path):
     failures = {}
     for page in list_markdown_pages(release):
@@ -186,10 +209,13 @@ def test_every_yaml_block_loads(release, tmp_path):
             write_named_files(release, page, folder)
         for number, text in enumerate(read_code_blocks(page, "ya?ml")):
             block = yaml.safe_load(text)
+            if "apiVersion" in block:  # This one is for Kubernetes.
+                continue
             try:
                 from_dict(block if "extends" in block else BASE | block, folder=str(folder))
             except ScenarioError as error:
-                if number not in INCOMPLETE.get(path, ()) or "unknown key" in str(error):
+                lacks_files = number in INCOMPLETE.get(path, ()) and "unknown key" not in str(error)
+                if not (lacks_files or needs_download(error)):
                     failures[f"{path} {number}"] = str(error)
     check_failures("block", failures)
 

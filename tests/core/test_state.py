@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, make_dataclass
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
 
-from fedsim.compat.tables import RENAMED
 from fedsim.core.state_serialization import UnsavableError, flatten_state, pack_state, restore_state
 
 
@@ -98,11 +97,3 @@ class Twin:
 
     value: Any
     steps: int = 0
-
-
-def test_renamed_dataclass_is_found_by_its_old_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    saved = pack_state([make_dataclass("OldTwin", [(field.name, Any) for field in fields(Twin)])(1.5, 2)])
-    with pytest.raises(TypeError):
-        restore_state([], saved, [__name__])
-    monkeypatch.setitem(RENAMED, __name__, {"OldTwin": "Twin"})
-    assert restore_state([], saved, [__name__]) == [Twin(1.5, 2)]

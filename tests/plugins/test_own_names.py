@@ -31,7 +31,7 @@ FASTER = {"client": {"lr": 0.2}}
 
 @pytest.mark.parametrize(
     ("base", "option", "value", "others"),
-    [(FedStale, "cutoff", 1, {"probabilities": "estimated"}), (Gossip, "rejoin", "pull", {})],
+    [(FedStale, "cutoff", 1, {"probabilities": "estimated"}), (Gossip, "rejoin", "keep", {})],
 )
 def test_a_field_of_a_subclass_overrides_the_option(base, option, value, others, tmp_path, caplog):
     def train(name, **options):
@@ -127,12 +127,9 @@ def test_an_entry_that_names_a_strategy_runs_it(name):
     assert [*get_compared_methods_by_label(listed)] == [*get_compared_methods_by_label(typed)]
 
 
-def test_an_entry_that_names_a_personal_method_or_a_baseline_runs_it():
+def test_an_entry_that_names_a_personal_method_runs_it():
     ditto = load_entry({"name": "ditto", "proximal_mu": 0.3, **FASTER})
     assert (ditto.personal.method, ditto.personal.proximal_mu, ditto.strategy.name) == ("ditto", 0.3, "fedavg")
-    assert load_entry({"name": "local", **FASTER}).personal.method == "local"
-    pooled = load_entry({"name": "centralized", **FASTER}, client={"local_steps": 2, "proximal_mu": 0.1})
-    assert (pooled.pooled, pooled.client.proximal_mu, pooled.client.local_steps) == (True, 0, 2)
     assert load_entry({"name": "ditto", "personal": "fedper", **FASTER}).personal.method == "fedper"
     assert load_entry({"name": "ditto", "strategy": "fedavg", **FASTER}).personal is None
 

@@ -44,7 +44,7 @@ from fedsim.core import (
     Task,
 )
 from fedsim.core.aggregation_requests import DELTA
-from fedsim.core.behaviors import Behaviors, began_before
+from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.needs import has_server
@@ -153,10 +153,6 @@ class Experiment:
         """The behaviors of the release that began the run."""
         behaviors = Behaviors.of_format(self.first_format)
         return replace(behaviors, reports_sampling_variance=not self.began_before_release_0_6)
-
-    def began_before_format(self, version: int) -> bool:
-        """Return whether this is a stored run that began before this format of the run folder."""
-        return began_before(self.first_format, version)
 
     @cached_property
     def task(self) -> LearningTask | None:

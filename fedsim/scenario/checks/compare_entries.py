@@ -4,7 +4,7 @@ An entry with a scenario key next to its name is a variant; any other entry is a
 a strategy and has no `strategy:` key uses that strategy, with the options given in the entry: `{name: fedstale, beta:
 0.3, client: {lr: 0.01}}`. A key that is both an option and a scenario key counts as an option.
 
-The name of a personalization method or a ready-made entry works alike, unless the entry has `strategy` or `personal`.
+The name of a personalization method works alike, unless the entry has `strategy` or `personal`.
 """
 
 from __future__ import annotations
@@ -114,13 +114,14 @@ def expand_compare_entries(
         name = yaml_node_to_python_value(node).get("name")
         if options is not None or not isinstance(name, str):
             continue
-        scenario = yaml_node_to_python_value(tree)
-        if name in READY_MADE and _has_only_changes(node, {}, sections):
-            items[position] = _expand_entry(node, name, READY_MADE[name](scenario))
+        if name in READY_MADE:
+            # With further keys, the entry is the user's own baseline.
             if len(node.entries) == 1:
+                overrides = READY_MADE[name](yaml_node_to_python_value(tree))
+                items[position] = _to_node({"name": name, **overrides}, node.location)
                 labels.setdefault(position, name.capitalize())
-        elif name in personal and _has_only_changes(node, own := get_config_keys(personal[name]), sections):
-            items[position] = _expand_entry(node, name, personalize(scenario), own)
+        elif name in personal:
+            items[position] = _expand_personal_entry(node, name, get_config_keys(personal[name]), sections, tree)
     entry = MappingEntry(listed.key_location, ListNode(tuple(items), listed.node.location))
     return MappingNode({**tree.entries, "compare": entry}, tree.location), labels
 
@@ -138,27 +139,21 @@ def _reject_command_line_spelling(node: Node, position: int, report: ValidationC
     return True
 
 
-def _has_only_changes(node: MappingNode, options: Container[str], sections: Container[str]) -> bool:
-    """Return whether an entry has only its method's options, and scenario keys that select no other method."""
-    selecting = {*STRATEGY_KEYS, "personal", "personal.method"}
-    keys = [key for key in node.entries if key != "name" and key not in options]
-    return all(_get_section_name(key) in sections and key not in selecting for key in keys)
-
-
-def _expand_entry(
-    node: MappingNode, name: str, overrides: Mapping[str, Any], personal_options: Container[str] | None = None
+def _expand_personal_entry(
+    node: MappingNode, method: str, options: Container[str], sections: Container[str], tree: MappingNode
 ) -> MappingNode:
-    """Turn the name of a ready-made entry or a personalization method into a variant with the entry's own keys."""
+    """Turn the name of a personalization method into a variant, unless the entry selects another method."""
     given = {key: entry for key, entry in node.entries.items() if key != "name"}
-    label = _format_compare_entry_label(name, {key: entry.node for key, entry in given.items()})
-    variant = _to_node({"name": label, **overrides}, node.location)
+    own = {key: entry for key, entry in given.items() if key in options}
+    others = {key: entry for key, entry in given.items() if key not in options}
+    selects_method = not others.keys().isdisjoint({*STRATEGY_KEYS, "personal", "personal.method"})
+    if selects_method or any(_get_section_name(key) not in sections for key in others):
+        return node
+    name = _format_compare_entry_label(method, {key: entry.node for key, entry in given.items()})
+    variant = _to_node({"name": name, **personalize(yaml_node_to_python_value(tree))}, node.location)
     assert isinstance(variant, MappingNode)
-    entries = dict(variant.entries)
-    if personal_options is not None:
-        options = {key: given.pop(key) for key in [*given] if key in personal_options}
-        section = MappingNode({"method": node.entries["name"], **options}, node.location)
-        entries["personal"] = MappingEntry(node.location, section)
-    return MappingNode(entries | given, node.location)
+    section = MappingNode({"method": node.entries["name"], **own}, node.location)
+    return MappingNode({**variant.entries, "personal": MappingEntry(node.location, section), **others}, node.location)
 
 
 def _to_node(value: Any, location: SourceLocation) -> Node:
