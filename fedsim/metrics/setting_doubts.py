@@ -21,7 +21,7 @@ _PLAIN_RULES = ("fedavg", "fedprox", "fednova", "fedbuff", "fedasync")
 _PLAIN_TAG = re.compile(rf"({'|'.join(_PLAIN_RULES)})(_(uniform|examples|[\d.]+))*(-\d+)?")
 _SERVER_SIDE_RULES = (
     *("fedau", "fedvarp", "fedstale", "fedstale_recent", "mifa", "fedar", "ca2fl", "ace", "fedstale_async"),
-    *("fedavgm", "fedadam", "fedadagrad", "fedyogi"),
+    *("fedavgm", "fedavg_muon", "fedadam", "fedadagrad", "fedyogi"),
 )
 """What these rules remember does not enter a client's training."""
 _STATELESS_CLIENTS = {

@@ -59,6 +59,7 @@ CASES: dict[str, dict[str, Any]] = {
     "cluster-preset": {"strategy": {"name": "clustered", "preset": "yeganeh2022", "after": 2, "distance": 0.5}},
     "large-model": {"strategy": {"name": "fedstale"}, **LARGE},
     "server-adam": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "adam"}}},
+    "server-muon": {"strategy": {"name": "fedavg_muon"}},
     "server-lamb": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "lamb"}, "server_lr": 0.1}},
 }
 HOSTS = {"fedavg": (1, 2, 3), "fedstale": (1, 2, 3)}

@@ -115,7 +115,7 @@ REJECTED = {
         *("fedacg", "qfedavg"),
         *(name for name, cls in get_catalog().items() if issubclass(cls, RobustRule)),
         *("correction amplified_scaffold", "correction fedadmm", "correction feddyn"),
-        *("fedadagrad", "fedadam", "fedavgm", "fedyogi", "gossip", "stock", "buffered", "privacy"),
+        *("fedadagrad", "fedadam", "fedavgm", "fedavg_muon", "fedyogi", "gossip", "stock", "buffered", "privacy"),
     },
 }
 

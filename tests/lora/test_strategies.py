@@ -9,6 +9,7 @@ from numpy.testing import assert_allclose
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from tests.lora.runs import LAYOUTS, A, B, all_methods, full_only, one_layer, run, table, tensors, weight
+from tests.strategies.test_muon import plain_step
 
 pytestmark = pytest.mark.slow
 
@@ -157,12 +158,13 @@ def test_rolora_sends_one_factor_per_round(uplink):
     "sections",
     [
         {"strategy": {"name": "fedadam", "server_lr": 0.01, "server_weight_decay": 0.1}},
+        {"strategy": {"name": "fedavg_muon"}},
         {"strategy": {"name": "mifa"}, "memory": {"dtype": "int8", "audit": 1}},
         {"strategy": {"name": "scaffold"}, "memory": {"audit": 1}},
         {"strategy": {"name": "fedvarp"}, "memory": {"audit": 1}, "uplink": {"codec": "sign", "feedback": "ef21"}},
         {"strategy": {"name": "fedavg", "server_noise": 1.0}, "client": {"clip_update": 0.1, "weight_decay": 0.1}},
     ],
-    ids=["server optimizer", "rounded memories", "correction", "compression", "noise"],
+    ids=["server optimizer", "muon", "rounded memories", "correction", "compression", "noise"],
 )
 def test_the_paused_factor_does_not_change(sections):
     runs = [
@@ -174,6 +176,16 @@ def test_the_paused_factor_does_not_change(sections):
     assert not np.array_equal(second[B], third[B])
     assert not np.array_equal(third[A], fourth[A])
     assert (table(runs[2]).filter(like="_drift") < 1e-7).all(axis=None)
+
+
+def test_muon_takes_each_factor_for_a_matrix_of_its_own():
+    def train(**strategy):
+        return tensors(run(scenario_of("fedit", rounds=1, strategy={"name": "fedavg", **strategy})))
+
+    start, averaged, found = train(server_lr=0.0), train(), train(server_optimizer={"kind": "muon"})
+    for name in (A, B):
+        expected = plain_step(averaged[name].astype(float) - start[name], start[name])
+        assert_allclose(found[name] - start[name], expected, atol=1e-4 * np.abs(expected).max())
 
 
 @pytest.mark.parametrize("name", ["mimic", *full_only("fedvarp", "mifa", "fedar")])

@@ -18,7 +18,7 @@ BUFFERED = {"server": {"kind": "buffered", "buffer": 2}, "strategy": "fedbuff"}
 UNIFORM = {"participation": {"kind": "uniform", "size": 2}}
 OLD_KEYS = {"client.clip_update": 0.5, "strategy.server_noise": 4.0, "strategy.dp_delta": 1e-5}
 TABLE = [
-    *(({"strategy": name}, ALL) for name in ("fedavg", "fedprox", "fedadam", "fedavgm")),
+    *(({"strategy": name}, ALL) for name in ("fedavg", "fedprox", "fedadam", "fedavgm", "fedavg_muon")),
     *(({"personal": name}, ALL) for name in ("ditto", "fedper", "lg")),
     ({"client.hooks": [f"{NETS}:Declared"]}, ALL),
     *(({"participation.select": {"size": 2, "how": how}}, ALL) for how in ("uniform", "oldest")),

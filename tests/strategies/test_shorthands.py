@@ -33,6 +33,7 @@ def fedavg(server_lr: float, **optimizer: Any) -> dict[str, Any]:
         ("fedprox", {"client": {"local_steps": 3, "proximal_mu": 0.01}}),
         ("fedadam", fedavg(0.01, kind="adam")),
         ("fedyogi", fedavg(0.01, kind="yogi")),
+        ("fedavg_muon", fedavg(1.0, kind="muon", momentum=0.8, shrink=0.15)),
         ("fedadagrad", fedavg(0.1, kind="adagrad")),
         ({"name": "fedavgm", "server_optimizer": {"momentum": 0.5}}, fedavg(1.0, kind="momentum", momentum=0.5)),
     ],

@@ -12,6 +12,7 @@ from benchmarks.tuning import COMMON, SCENARIOS, train
 from benchmarks.tuning_replay import ORDERS
 from fedsim.analysis.tuning import MOMENTUM
 from fedsim.core import ScenarioError
+from fedsim.optimizers.server.muon import Muon
 from fedsim.scenario import from_dict, override, scenario_hash
 from fedsim.scenario.tuning import Tuning
 from fedsim.study.comparison.compare import plan_comparison
@@ -78,6 +79,19 @@ def test_momentum_is_tuned_for_every_entry_that_leaves_it_open():
         grid = plan({"momentum": True}, [*starts, *entries])
         assert {label: one.grid[MOMENTUM][0] for label, one in grid.searches.items() if MOMENTUM in one.keys} == starts
         assert sum(key == MOMENTUM for _, key in grid.skip_reasons) == len(kept)
+
+
+def test_the_momentum_of_muon_is_tuned_unless_the_entry_sets_it():
+    muon = {"kind": "muon", "shrink": 0.1}
+    free = [{"name": "fedavg_muon"}, {"name": "fedstale_recent", "server_optimizer": muon}]
+    kept = [{"name": "mifa", "server_optimizer": muon | {"momentum": momentum}} for momentum in (0.8, 0.5)]
+    variants = [{"name": f"entry {k}", "strategy": strategy} for k, strategy in enumerate(free + kept)]
+    for entries in free + kept, variants:
+        searches = [*plan({"momentum": True}, entries).searches.values()]
+        assert [search.grid.get(MOMENTUM) for search in searches] == [(0.8,), (0.8,), None, None]
+        for search, shrink in zip(searches, (0.15, 0.1), strict=False):
+            optimizer = search.build_candidate((0.1, 1, 0.0)).comparison_scenario.strategy.server_optimizer
+            assert optimizer == Muon(momentum=0.0, shrink=shrink)
 
 
 def test_a_method_without_momentum_is_the_plain_method():

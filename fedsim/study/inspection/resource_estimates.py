@@ -232,13 +232,12 @@ def list_memory_and_disk_needs(experiment: Experiment, cohorts: CohortSizeEstima
     rule = scenario.strategy
     need = estimate_client_state_size(experiment, Path.cwd())
     if rule.rule is not None:
-        state = flatten_state(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
-        yield ResourceRequirement(
-            "server state",
-            sum(array.nbytes for array in state.values()),
-            "ram",
-            f"of {read_traits(scenario.strategy).name}",
-        )
+        params = experiment.trainer.create_initial_model()[:size]
+        states = [rule.rule.start(params, population)]
+        if rule.rule.server_optimizer is not None:
+            states.append(rule.rule.server_optimizer.init(params))
+        server_bytes = sum(array.nbytes for state in states for array in flatten_state(state).values())
+        yield ResourceRequirement("server state", server_bytes, "ram", f"of {read_traits(scenario.strategy).name}")
     if isinstance(rule, Gossip):
         size_note = f"{population.num_clients:,} clients x {4 * size:,} bytes"
         resource = "ram" if need is None else need.tier

@@ -21,6 +21,7 @@ OPTIMIZERS = {
         for kind in ("adabelief", "adagrad", "adam", "lamb", "yogi")
     },
     "server-momentum": optimizer("momentum"),
+    "server-muon": optimizer("muon"),
     "server-fedhyper": optimizer("fedhyper"),
     "server-amplify": optimizer("amplify", period=2, factor=1.5),
 }

@@ -32,6 +32,7 @@ STRATEGIES = {
     **{name: strategy(name) for name in PLAIN.split()},
     **{name: strategy(name, "sensitive", "own optimizer") for name in ADAPTIVE.split()},
     "fedavgm": strategy("fedavgm", "own optimizer"),
+    "fedavg_muon": strategy("fedavg_muon", "sensitive", "own optimizer"),
     "qfedavg": strategy("qfedavg", "uploads"),
     "fisher": strategy("fisher", "sensitive"),
     "fedavg-1/p": strategy("fedavg", normalise="inverse_probability", probabilities=PROBABILITIES),
