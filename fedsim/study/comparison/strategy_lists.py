@@ -17,6 +17,7 @@ from fedsim.core.config.explicit_keys import get_implied_defaults, list_implied_
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.config.serialization import format_option_value_for_label, get_config_options, serialize_config_value
 from fedsim.core.strategy_traits import read_traits
+from fedsim.optimizers.server.muon import Muon
 from fedsim.scenario import (
     STUDY_SECTIONS,
     Scenario,
@@ -379,7 +380,14 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
         # A rule object or a saved scenario lists every option, so only its values show what the user chose.
         if written >= {f"strategy.{key}" for key in get_config_options(entry, implied=False)}:
             written = set()
-        keys[name] = tuple(written | {f"strategy.{key}" for key, _ in _list_non_default_options(entry)})
+        own = written | {f"strategy.{key}" for key, _ in _list_non_default_options(entry)}
+        if isinstance(muon := getattr(entry, "server_optimizer", None), Muon):
+            # Choosing Muon leaves its options open.
+            options = {field.name for field in fields(muon) if getattr(muon, field.name) != field.default}
+            if written and node is not None:
+                options.update(getattr(find_yaml_node_at_path(node, ("server_optimizer",)), "entries", ()))
+            own = own - {"strategy.server_optimizer"} | {f"strategy.server_optimizer.{key}" for key in options}
+        keys[name] = tuple(own)
     return keys
 
 
