@@ -1,4 +1,4 @@
-"""Time the manual's U-Net against a plain loop, and measure Dice and the c-index: `python -m benchmarks.tasks`."""
+"""Time the manual's U-Net against a plain loop, and measure some metrics: `python -m benchmarks.tasks`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ from time import process_time, thread_time
 
 import numpy as np
 import torch
+from sklearn.metrics import average_precision_score, roc_auc_score
 from torch import Tensor, nn
 from torch.nn import functional
 
 import fedsim
 from benchmarks.report import circumstances
+from fedsim.task.metrics.auroc import Auroc
+from fedsim.task.metrics.average_precision import AveragePrecision
 from fedsim.task.metrics.c_index import CIndex
 from fedsim.task.metrics.dice import Dice
 
@@ -100,6 +103,23 @@ def measure_dice_memory(images: int) -> None:
     print(f"dice, {images:,} images: {peak / 1e6:.1f} MB, for {output[0].nbytes * images / 1e6:.0f} MB of outputs")
 
 
+def time_ranking(count: int, classes: int) -> None:
+    """Compare the metrics that rank examples, in batches of 512, with scikit-learn's on finished probabilities."""
+    y = torch.randint(classes, (count,))
+    logits = torch.randn(count, classes) + functional.one_hot(y)
+    truth, scores = functional.one_hot(y).numpy(), logits.double().softmax(1).numpy()
+    if classes == 2:
+        truth, scores = truth[:, 1], scores[:, 1]
+    for metric, reference in (AveragePrecision(), average_precision_score), (Auroc(), roc_auc_score):
+        began = process_time()
+        value = metric.value(metric.add_all([*map(metric.measure, logits.split(512), y.split(512))]))
+        ours = process_time() - began
+        error = abs(value - reference(truth, scores))
+        theirs = process_time() - began - ours
+        text = f"{ours:.2f} s, or {ours / theirs:.2f} of scikit-learn's time, and {error:.0e} from its value"
+        print(f"{metric.name}, {count:,} examples of {classes} classes: {text}")
+
+
 def time_c_index(count: int) -> None:
     rng, metric = np.random.default_rng(0), CIndex()
     risk = torch.from_numpy(rng.normal(size=count))
@@ -121,4 +141,6 @@ if __name__ == "__main__":
         measure_dice_memory(size)
     for size in (10_000, 100_000, 1_000_000):
         time_c_index(size)
+    for classes in (2, 10):
+        time_ranking(500_000, classes)
     print(circumstances())

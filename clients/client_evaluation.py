@@ -102,10 +102,10 @@ def combine_batch_metrics_per_client(
     metric: TaskMetric, parts: Iterable[tuple[int, BatchStatistics]], clients: Ids
 ) -> Vector:
     """Combine the per-batch measurements of each client in order, and return one metric value per client."""
-    totals: dict[int, BatchStatistics] = {}
+    batches: dict[int, list[BatchStatistics]] = {}
     for client, part in parts:
-        totals[client] = metric.add(totals[client], part) if client in totals else part
-    return np.array([metric.value(totals[client]) for client in clients.tolist()])
+        batches.setdefault(client, []).append(part)
+    return np.array([metric.value(metric.add_all(batches[client])) for client in clients.tolist()])
 
 
 def evaluate_client_models(

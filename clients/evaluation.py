@@ -329,7 +329,7 @@ class Evaluator:
         batches = (run or self.run)(partial(Evaluator._evaluate_test_batches, params=params), count)
         results = {"loss": self._combine_losses([part for part, _ in batches])}
         for index, metric in enumerate(self.metrics):
-            results[metric.name] = metric.value(reduce(metric.add, (measured[index] for _, measured in batches)))
+            results[metric.name] = metric.value(metric.add_all([measured[index] for _, measured in batches]))
         return results
 
     def _combine_losses(self, parts: Sequence[Any]) -> float:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
 from math import inf, nan
 from typing import TYPE_CHECKING, ClassVar, Literal
 
@@ -81,6 +82,10 @@ class TaskMetric(ABC):
         """
         return tuple(a + b for a, b in zip(one, other, strict=True))
 
+    def add_all(self, batches: Sequence[BatchStatistics]) -> BatchStatistics:
+        """Merge the statistics of one or more batches, in order."""
+        return reduce(self.add, batches)
+
     @abstractmethod
     def value(self, totals: BatchStatistics) -> float:
         """Compute the metric's final value from the statistics, such as sums and counts, of all evaluated batches."""
@@ -94,6 +99,11 @@ class MeanMetric(TaskMetric):
         """Return the metric's average: the sum over all batches divided by the count."""
         total, count = totals
         return float(total / count) if count else nan
+
+
+def concatenate_statistics(batches: Sequence[BatchStatistics]) -> BatchStatistics:
+    """Join statistics with a row for each example at once. Joining them in turn would take quadratic time."""
+    return tuple(np.concatenate(arrays) for arrays in zip(*batches, strict=True))
 
 
 def are_outputs_class_scores(output: Tensor, y: Tensor) -> bool:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import copy
 import inspect
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast, get_args
@@ -43,7 +43,14 @@ from fedsim.plugins.variable_change_detection import hash_module_variables, hash
 from fedsim.task.default_loss import choose_default_loss
 from fedsim.task.loss import Loss, OutputKind, TokenMaskingLoss
 from fedsim.task.losses.bce import Bce
-from fedsim.task.metric import BatchStatistics, MeanMetric, TaskMetric, is_positive, to_float_arrays
+from fedsim.task.metric import (
+    BatchStatistics,
+    MeanMetric,
+    TaskMetric,
+    concatenate_statistics,
+    is_positive,
+    to_float_arrays,
+)
 from fedsim.task.outputs import CARRIED, find_decided_outputs
 from fedsim.task.pytorch_losses import PytorchLoss, create_pytorch_loss, find_pytorch_class_name, find_pytorch_loss
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
@@ -407,7 +414,10 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
         return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), is_float
 
     def add(self: Any, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
-        return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
+        return concatenate_statistics((one, other))
+
+    def add_all(self: Any, batches: Sequence[BatchStatistics]) -> BatchStatistics:
+        return concatenate_statistics(batches)
 
     def value(self: Any, totals: BatchStatistics) -> float:
         import torch
@@ -428,7 +438,7 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
             instance.update(torch.from_numpy(output).float(), targets.long() if labels else targets.float())
             return float(instance.compute())
 
-    return {"measure": measure, "add": add, "value": value}
+    return {"measure": measure, "add": add, "add_all": add_all, "value": value}
 
 
 def _to_snake_case(name: str) -> str:

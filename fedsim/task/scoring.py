@@ -14,6 +14,7 @@ from fedsim.task.default_loss import find_channel_axis
 from fedsim.task.loss import Loss, OutputKind
 from fedsim.task.metric import BatchStatistics, TaskMetric
 from fedsim.task.metrics.overlap import OverlapMetric
+from fedsim.task.metrics.ranking import RankingMetric
 from fedsim.task.outputs import get_outputs
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise, flatten_channels, flatten_class_scores
 from fedsim.task.token_masking import select_unmasked_tokens, trim_target_padding
@@ -65,28 +66,39 @@ class Scorer:
 
     def measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
         """Return each metric's statistics of one batch."""
-        return [metric.measure(*self.arrange(metric, output, y)) for metric in metrics]
+        return [self._measure_one(metric, *self.arrange(metric, output, y)) for metric in metrics]
+
+    def _measure_one(self, metric: TaskMetric, output: Tensor, y: Tensor) -> BatchStatistics:
+        if isinstance(metric, RankingMetric) and is_built_in(metric):
+            are_comparable = self.outputs.scale in ("probabilities", "log_probabilities")
+            return metric.measure(output, y, needs_softmax=not are_comparable)
+        return metric.measure(output, y)
+
+    def _convert(self, metric: TaskMetric, output: Tensor) -> Tensor:
+        # A conversion would make tiny probabilities tie.
+        if isinstance(metric, RankingMetric):
+            return output
+        return self.outputs.to_prediction(output) if _reads_numbers(metric) else self.outputs.to_logits(output)
 
     def arrange(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return what a metric measures: logits or predictions if it is built in, and otherwise the raw outputs."""
+        """Return what a metric measures: logits or predictions, or the raw outputs if it ranks them or is a user's."""
         if is_built_in(metric):
             if self.outputs.meaning == "distribution":
                 return self._arrange_distributions(metric, output, y)
-            output = self.outputs.to_prediction(output) if _reads_numbers(metric) else self.outputs.to_logits(output)
+            output = self._convert(metric, output)
         if self.reads_masks:
             return self._arrange_masks(metric, output, y)
         return self._hide_unknown(metric, *self.loss.reshape_for_metrics(self._put_classes_last(output), y))
 
     def _arrange_distributions(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """A metric of classes takes the target's most probable class for the right one."""
-        scores = output.reshape(y.shape).movedim(self.class_axis or 1, -1)
+        scores = self._convert(metric, output.reshape(y.shape).movedim(self.class_axis or 1, -1))
         wanted = y.movedim(self.class_axis or 1, -1)
         if _reads_numbers(metric):
-            return self.outputs.to_prediction(scores), wanted
-        logits = self.outputs.to_logits(scores)
+            return scores, wanted
         if isinstance(metric, OverlapMetric):
-            return logits.movedim(-1, 1), wanted.argmax(-1)
-        return logits.flatten(0, -2), wanted.argmax(-1).flatten()
+            return scores.movedim(-1, 1), wanted.argmax(-1)
+        return scores.flatten(0, -2), wanted.argmax(-1).flatten()
 
     def _put_classes_last(self, output: Tensor) -> Tensor:
         """Transpose logits (batch, classes, time) of a custom loss. A built-in loss does that itself."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import reduce
 
 from torch import Tensor
 
@@ -40,4 +39,4 @@ class TokenScorer:
             total += known * float(loss.compute_batch_mean(logits, targets))
             count += known
             measured.append(self.scorer.measure(metrics, logits, targets))
-        return (total, count), [reduce(metric.add, [one[k] for one in measured]) for k, metric in enumerate(metrics)]
+        return (total, count), [metric.add_all([one[k] for one in measured]) for k, metric in enumerate(metrics)]

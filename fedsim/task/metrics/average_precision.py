@@ -30,10 +30,10 @@ class AveragePrecision(RankingMetric):
 
     def value(self, totals: BatchStatistics) -> float:
         """Return the mean average precision, or NaN without a positive example."""
-        output, y = totals
-        classes = [*split_one_vs_rest(output, y)]
-        if output.ndim > y.ndim and len(classes) == 2:
-            del classes[0]
+        output, y, _ = totals
+        classes = split_one_vs_rest(totals)
+        if output.ndim > y.ndim and output.shape[1] == 2:
+            next(classes)
         values = [_average_precisions(scores, positive) for scores, positive in classes if positive.any()]
         return float(np.mean(values)) if values else nan
 
