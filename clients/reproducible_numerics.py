@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import sys
 from collections.abc import Iterator, Mapping
@@ -141,10 +142,27 @@ def _set_gpu_settings(settings: tuple[Any, ...]) -> None:
     import torch
 
     _deterministic, algorithms, warn_only, *flags, named_flags = settings
-    torch.use_deterministic_algorithms(algorithms, warn_only=warn_only)
+    _set_deterministic_algorithms(algorithms, warn_only=warn_only)
     for (owner, name), value in zip(_list_gpu_flags(torch), flags, strict=True):
         setattr(owner, name, value)
     _set_flags(named_flags)
+
+
+def _set_deterministic_algorithms(is_on: bool, *, warn_only: bool) -> None:
+    """Act as `torch.use_deterministic_algorithms`, which takes over a second to import PyTorch's compiler."""
+    import torch
+
+    if "torch._inductor.config" in sys.modules:
+        torch.use_deterministic_algorithms(is_on, warn_only=warn_only)
+    elif is_on:
+        torch.set_deterministic_debug_mode("warn" if warn_only else "error")
+    else:
+        torch.set_deterministic_debug_mode("default")
+    # The compiler reads this if a model imports it later.
+    if is_on:
+        os.environ["TORCHINDUCTOR_DETERMINISTIC"] = "1"
+    else:
+        os.environ.pop("TORCHINDUCTOR_DETERMINISTIC", None)
 
 
 def _list_gpu_flags(torch: Any) -> list[tuple[Any, str]]:
