@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import numpy as np
-import numpy.typing as npt
 
 from fedsim.core.contracts import EnvironmentInfo, Ids, Vector
 
@@ -20,19 +19,19 @@ class ClientLabels:
     ----------
     kind : whether an example has one of the `classes`, any of several `labels`, or `numbers` as its target.
     names : (C,) the name of each class or label. For numbers, these are ranges that hold about a tenth of them each.
-    counts : (N, C) how many of each client's examples have it.
+    counts : (N, C) how many of each client's examples have it. With many classes, this is a sparse array of SciPy.
     totals : (N,) each client's number of examples with a known target.
     means : (N,) for numbers, each client's mean target.
     """
 
     kind: Literal["classes", "labels", "numbers"]
     names: tuple[str, ...]
-    counts: npt.NDArray[Any]
+    counts: Any
     totals: Ids
     means: Vector | None = None
 
     @classmethod
-    def of_classes(cls, counts: Ids, names: tuple[str, ...] | None = None) -> ClientLabels | None:
+    def of_classes(cls, counts: Any, names: tuple[str, ...] | None = None) -> ClientLabels | None:
         """Return the labels for `ClientData.label_counts`, or None if these have no columns."""
         if not counts.shape[1]:
             return None
@@ -41,9 +40,14 @@ class ClientLabels:
         return cls("classes", names, counts, counts.sum(axis=1))
 
     @property
-    def shares(self) -> Vector:
-        """(N, C) the share of each client's examples that have each label."""
+    def shares(self) -> Any:
+        """(N, C) the share of each client's examples that have each label. It is sparse if `counts` is."""
         return self.counts / np.maximum(self.totals, 1)[:, None]
+
+    def select(self, clients: Ids) -> ClientLabels:
+        """Return the labels of some clients."""
+        means = None if self.means is None else self.means[clients]
+        return ClientLabels(self.kind, self.names, self.counts[clients], self.totals[clients], means)
 
     def describe(self, label: int) -> str:
         """Return how a sentence names a label, such as "sitting", "label 3" or "targets up to 0.5"."""

@@ -18,6 +18,8 @@ from fedsim.data.client_naming import get_client_names
 from fedsim.data.partitioned import Partitioned
 
 _NUM_RANGES = 10
+_MIN_DENSE_CELLS = 1 << 21
+_CELLS_PER_EXAMPLE = 10
 
 
 @dataclass(frozen=True, eq=False)
@@ -60,7 +62,7 @@ def read_client_labels(data: ClientData, clients: Ids | None = None) -> ClientLa
     if targets.kind == "labels":
         values = data.values if isinstance(data, Partitioned) else None
         names = None if values is None else tuple(map(str, values))
-        return ClientLabels.of_classes(np.asarray(data.label_counts(clients)), names)
+        return ClientLabels.of_classes(_count_classes(data, clients), names)
     if not isinstance(data, Partitioned) or targets.pixel_axes or not targets.size:
         return None
     may_have_label_columns = targets.size > 1 and len(targets.shape) == 1 and targets.num_classes <= 2
@@ -69,8 +71,23 @@ def read_client_labels(data: ClientData, clients: Ids | None = None) -> ClientLa
         labels = _count_ranges(data)
     if labels is None or clients is None:
         return labels
-    means = None if labels.means is None else labels.means[clients]
-    return ClientLabels(labels.kind, labels.names, labels.counts[clients], labels.totals[clients], means)
+    return labels.select(clients)
+
+
+def count_fitting_clients(data: ClientData) -> int:
+    """Return how many clients a dense array of label counts may have, so that it stays in proportion to the data."""
+    cells = max(_MIN_DENSE_CELLS, _CELLS_PER_EXAMPLE * int(data.num_examples.sum()))
+    return max(1, cells // max(1, data.num_classes))
+
+
+def _count_classes(data: ClientData, clients: Ids | None) -> Any:
+    count = data.num_clients if clients is None else len(clients)
+    if not isinstance(data, Partitioned) or count <= count_fitting_clients(data):
+        return np.asarray(data.label_counts(clients))
+    from scipy.sparse import csr_array
+
+    owners, labels = data.list_labels(clients)
+    return csr_array((np.ones(len(owners), np.int64), (owners, labels)), (count, data.num_classes))
 
 
 def _count_columns(data: Partitioned) -> ClientLabels | None:

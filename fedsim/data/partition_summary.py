@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ClientData
+from fedsim.data.client_labels import count_fitting_clients
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.synthetic import SyntheticData
 
@@ -21,7 +22,8 @@ _SAMPLED_CLIENTS = 1000
 class PartitionSummary:
     """The sizes and label counts of the clients, which show how non-IID a partition is.
 
-    Labels are counted for all clients, or for a sample of them if the data is generated on demand.
+    Labels are counted for all clients, or for a sample of them if the data is generated on demand or has very
+    many classes.
 
     Attributes
     ----------
@@ -77,10 +79,9 @@ class PartitionSummary:
 
 
 def summarize_labels(data: ClientData) -> PartitionSummary:
-    """Count the labels of every client, or of 1,000 evenly spaced clients if the data is generated on demand."""
-    all_clients = np.arange(data.num_clients)
-    if not isinstance(data, SyntheticData):
-        return PartitionSummary(data.num_examples, all_clients, data.label_counts())
-    sample_size = min(_SAMPLED_CLIENTS, data.num_clients)
-    sample = np.arange(sample_size) * data.num_clients // sample_size
+    """Count the labels of every client, or of a sample if the data are generated or have very many classes."""
+    limit = _SAMPLED_CLIENTS if isinstance(data, SyntheticData) else count_fitting_clients(data)
+    if data.num_clients <= limit:
+        return PartitionSummary(data.num_examples, np.arange(data.num_clients), data.label_counts())
+    sample = np.arange(limit) * data.num_clients // limit
     return PartitionSummary(data.num_examples, sample, data.label_counts(sample))

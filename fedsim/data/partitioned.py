@@ -211,12 +211,23 @@ class Partitioned:
         """
         if TargetSpec.from_data(self).kind != "labels":
             return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
-        owners = np.repeat(np.arange(self.num_clients), self.num_examples)
+        count = self.num_clients if clients is None else len(clients)
+        owners, labels = self.list_labels(clients)
         # Encode (client, label) as one number, for a single bincount.
-        labels = self.y[self.order]
-        cells = (owners * self.num_classes + labels)[labels >= 0]
-        counts = np.bincount(cells, minlength=self.num_clients * self.num_classes).reshape(self.num_clients, -1)
-        return counts if clients is None else counts[clients]
+        cells = owners * self.num_classes + labels
+        return np.bincount(cells, minlength=count * self.num_classes).reshape(count, self.num_classes)
+
+    def list_labels(self, clients: Ints | None = None) -> tuple[Ints, Ints]:
+        """Return each labeled example of all clients or of `clients`, as its client's position and its label."""
+        sizes = self.num_examples if clients is None else self.num_examples[clients]
+        owners = np.repeat(np.arange(len(sizes)), sizes)
+        rows = self.order
+        if clients is not None:
+            shifts = self.offsets[:-1][clients] - (sizes.cumsum() - sizes)
+            rows = rows[np.arange(len(owners)) + shifts[owners]]
+        labels = self.y[rows]
+        is_known = labels >= 0
+        return owners[is_known], labels[is_known]
 
 
 def build_partitioned_dataset(

@@ -22,6 +22,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
+from fedsim.participation.membership import read_labels
 from fedsim.tabular.numbers import DecimalMark
 
 Probability = Annotated[float, Gt(0), Le(1)]
@@ -61,11 +62,11 @@ class LabelDirichlet(ProbabilityDistribution):
 
     def draw(self, world: EnvironmentInfo) -> Vector:
         """Return each client's participation probability, computed from its label counts and random class weights."""
-        counts = np.zeros((0, 0)) if world.label_counts is None else np.asarray(world.label_counts(), dtype=np.float64)
-        if counts.shape[1] == 0:
+        labels = read_labels(world)
+        if labels is None or labels.kind != "classes":
             raise ScenarioError("participation.probabilities: label_dirichlet needs a dataset with labels")
-        kappa = counts / np.maximum(counts.sum(axis=1, keepdims=True), 1.0)  # (N, C)
-        classes = counts.shape[1]
+        kappa = labels.shares  # (N, C)
+        classes = len(labels.names)
         class_weights = create_generator(world.seed, "participation.law").dirichlet(np.full(classes, self.alpha))
         probabilities: Vector = np.clip(self.mean * classes * (kappa @ class_weights), self.min, 1.0)
         return probabilities

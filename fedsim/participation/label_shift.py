@@ -94,10 +94,12 @@ class ShiftMeter:
         shift = compute_shift(labels, self._weights[known], self._plain_weights[known])
         if shift is None:
             return None
-        shares = np.zeros((len(self._weights), len(labels.names)))
-        shares[known] = labels.shares
-        counted = shares[self._is_counted]
-        by_chance = [_measure_distance(_mix(block, counted), shift.data) for block in self._permute_schedules(seed)]
+        rows = np.flatnonzero(self._is_counted[known])
+        shares = labels.select(rows).shares
+        # Where these clients stand among all that count.
+        columns = (np.cumsum(self._is_counted) - 1)[known][rows]
+        mixes = (_mix(block[:, columns], shares) for block in self._permute_schedules(seed))
+        by_chance = [_measure_distance(mix, shift.data) for mix in mixes]
         return replace(shift, by_chance=np.concatenate(by_chance))
 
     def _permute_schedules(self, seed: int) -> Iterator[Vector]:

@@ -12,6 +12,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Le, MinLen
 
 from fedsim.core import EnvironmentInfo
+from fedsim.core.client_labels import ClientLabels, DataEnvironment
 from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, ClientNames
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
@@ -197,3 +198,13 @@ def check_group_members(groups: Sequence[GroupMembers], world: EnvironmentInfo) 
         return
     for k in np.flatnonzero(np.diff(ends) == 0).tolist():
         yield f"groups.{k}", f"this group gets none of the {world.num_clients} clients; change the shares or sizes"
+
+
+def read_labels(world: EnvironmentInfo) -> ClientLabels | None:
+    """Return the labels of an environment's clients, or None if they have none or it cannot see them."""
+    if isinstance(world, GroupEnvironment):
+        labels = read_labels(world.outer)
+        return None if labels is None else labels.select(world.members)
+    if isinstance(world, DataEnvironment):
+        return world.read_labels()
+    return None if world.label_counts is None else ClientLabels.of_classes(np.asarray(world.label_counts()))

@@ -135,6 +135,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.data import Partitioned
     from fedsim.data.reading.table_encoding import EncodedTable
     from fedsim.data.reading.table_texts import UntokenizedTextData
+    from fedsim.data.synthetic import SyntheticData
     from fedsim.data.table import Table
     from fedsim.metrics.forecast_summary import describe_naive_forecast
     from fedsim.scenario.data_use import reading_data_for
@@ -151,9 +152,8 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     typer.echo(f"{scenario.name}: {_describe_dataset(scenario, dataset)}\n")
     print_table("", ("per client", "min", "median", "mean", "max", ""), rows, prose=1)
     if len(summary.sampled_clients) < dataset.num_clients:
-        typer.echo(
-            f"(labels of {len(summary.sampled_clients):,} evenly spaced clients; the data are generated on demand)"
-        )
+        reason = "are generated on demand" if isinstance(dataset, SyntheticData) else "have very many classes"
+        typer.echo(f"(labels of {len(summary.sampled_clients):,} evenly spaced clients; the data {reason})")
     if isinstance(dataset, Partitioned):
         _print_domains(dataset)
     shape = " x ".join(map(str, dataset.input_shape))

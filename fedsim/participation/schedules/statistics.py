@@ -164,12 +164,19 @@ def correlate_labels_with_participation(rates: Vector, label_counts: Counts) -> 
 
     Clients without examples are left out. The result is NaN where the rates or the shares do not vary.
     """
-    has_examples = label_counts.sum(axis=1) > 0
-    shares = label_counts[has_examples] / label_counts[has_examples].sum(axis=1, keepdims=True)
-    rates = rates[has_examples] - rates[has_examples].mean()
-    shares = shares - shares.mean(axis=0)
-    scale = np.sqrt((rates**2).sum() * (shares**2).sum(axis=0))
-    correlations: Vector = np.divide(rates @ shares, scale, out=np.full(shares.shape[1], np.nan), where=scale > 1e-12)
+    # The counts may be a sparse array, so only those above zero are read.
+    totals = label_counts.sum(axis=1)
+    count = np.count_nonzero(totals)
+    classes = label_counts.shape[1]
+    clients, labels = label_counts.nonzero()
+    shares = np.ravel(label_counts[clients, labels]) / totals[clients]
+    means = np.bincount(labels, shares, classes) / count
+    zeros = count - np.bincount(labels, minlength=classes)
+    squares = np.bincount(labels, (shares - means[labels]) ** 2, classes) + zeros * means**2
+    rates = rates - rates[totals > 0].mean()
+    products = np.bincount(labels, rates[clients] * shares, classes)
+    scale = np.sqrt((rates[totals > 0] ** 2).sum() * squares)
+    correlations: Vector = np.divide(products, scale, out=np.full(classes, np.nan), where=scale > 1e-9)
     return correlations
 
 

@@ -18,7 +18,7 @@ from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_labels import ClientLabels, DataEnvironment
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
-from fedsim.participation.membership import GroupEnvironment
+from fedsim.participation.membership import GroupEnvironment, read_labels
 from fedsim.participation.traces.replay import AvailabilityTraceProcess
 
 ClassName = str | bool | int
@@ -64,12 +64,9 @@ def score_clients(world: EnvironmentInfo, rare_classes: Sequence[ClassName] | No
 
 
 def _read_labels(world: EnvironmentInfo) -> ClientLabels:
-    if isinstance(world, DataEnvironment):
-        labels = world.read_labels()
-    elif world.label_counts is None:
+    if world.label_counts is None:
         raise ScenarioError("participation.tie: needs the clients' labels, which this server cannot see; remove it")
-    else:
-        labels = ClientLabels.of_classes(np.asarray(world.label_counts()))
+    labels = read_labels(world)
     if labels is None or labels.kind == "labels" or not labels.totals.any():
         found = "neither" if labels is None or labels.kind != "labels" else "several labels"
         text = f"ranks the clients by their examples' class or numeric target, but these examples have {found}"
@@ -79,14 +76,14 @@ def _read_labels(world: EnvironmentInfo) -> ClientLabels:
 
 def _draw_ranks(labels: ClientLabels, seed: int) -> Vector:
     # A model may number the classes otherwise, or add empty ones. Neither must change who gets which device.
-    present = sorted(np.flatnonzero(labels.counts.any(axis=0)).tolist(), key=labels.names.__getitem__)
+    present = sorted(np.flatnonzero(labels.counts.sum(axis=0)).tolist(), key=labels.names.__getitem__)
     ranks = np.zeros(len(labels.names))
     ranks[present] = create_generator(seed, "participation.trace.tie").permutation(len(present))
     return ranks
 
 
 def _rank_named_classes(labels: ClientLabels, rare_classes: Sequence[ClassName]) -> Vector:
-    present = {labels.names[k]: k for k in np.flatnonzero(labels.counts.any(axis=0)).tolist()}
+    present = {labels.names[k]: k for k in np.flatnonzero(labels.counts.sum(axis=0)).tolist()}
     ranks = np.ones(len(labels.names))
     for wanted in map(str, rare_classes):
         # YAML turns `true` into a value that prints as "True".
