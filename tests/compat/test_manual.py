@@ -65,6 +65,7 @@ INCOMPLETE = {
 }
 """The YAML blocks that name files which the page leaves to the reader. Their keys must still be known."""
 NEED_OTHER_FILES = (
+    "examples/fedins/cifar10.yaml",
     "examples/flower_deployment/scenario.yaml",
     "scenarios/cards/fedstale-carbon-mnist.yaml",
     "scenarios/cards/fleet-extrasensory.yaml",
