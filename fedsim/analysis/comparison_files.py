@@ -22,6 +22,7 @@ from fedsim.analysis.views.chart import TileMap, drop_notes, move_titles_to_axes
 from fedsim.analysis.views.classes import TITLE, chart_study_classes
 from fedsim.analysis.views.comparison import (
     build_answer,
+    build_comparison_panels,
     build_details,
     build_paper_frame,
     build_paper_table,
@@ -81,7 +82,9 @@ def write_comparison_files(comparison: Comparison) -> None:
     sections += write_tuning_report(comparison.folder, {"": comparison})
     shown = select_main_panels(panels)
     picture = render_panels_png("", move_titles_to_axes(drop_notes(shown)))
-    write_outputs(comparison.folder, {HTML_FILE: page(title, panels, sections), PNG_FILE: picture})
+    # The page's only intervals are those that decide, so its bands show the range of the seeds.
+    charts = name_methods(build_comparison_panels(comparison, "range"), comparison._results.methods)
+    write_outputs(comparison.folder, {HTML_FILE: page(title, charts, sections), PNG_FILE: picture})
     if shown:
         figures.write_figure(comparison.folder / PDF_FILE, figures.render_vector_figure(title, shown, "pdf"), shown)
 

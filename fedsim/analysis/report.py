@@ -22,6 +22,7 @@ from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.variance import average_between, describe_second_half, find_second_half
 from fedsim.analysis.results.vectors import read_cluster_assignments
 from fedsim.analysis.views import classes
 from fedsim.analysis.views.budgets import list_budget_tables
@@ -132,9 +133,14 @@ class Report:
         results = self.results
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
             only = []
-            for metric, title in self.reported_metrics:
+            for metric, name in self.reported_metrics:
+                title = name
                 if curve := results.read_curve(results.runs.runs[0], metric):
                     value = reduce_curve(curve, results.runs.define(metric).over_rounds)
+                    if results.describe_averaging(metric):
+                        half = find_second_half([results.runs.runs[0].row.round])
+                        value = average_between(curve, *half)
+                        title += f", {describe_second_half([half])}"
                     only.append((title, choose_digits(value, results.runs.catalog.define(metric)).format(value)))
             return [Table("Results", ("", "last or mean value"), tuple(only)), *build_client_tables(results)]
         metrics = [*dict(self.reported_metrics)]

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Annotated, Any, Literal
+from zlib import crc32
 
 from fastapi import APIRouter, Depends, HTTPException, Query, Response
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
@@ -36,6 +37,7 @@ from fedsim.service.tuning_boards import TuningBoards
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.search import RunFilter, find_trials
+from fedsim.store.tags import read_tags
 
 MAX_STREAMS = 100
 _NO_RUN = "there is no run with this id; GET /api/runs lists the runs"
@@ -232,7 +234,9 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     index = RunIndex(state.store)
 
     def read_list(
-        text: Annotated[Name, Query(description="Search text, as for /api/runs")] = "",
+        text: Annotated[
+            Name, Query(description="Search text, as for /api/runs; also matches the methods' labels")
+        ] = "",
         status: Name = "",
         tag: Name = "",
         where: Annotated[
@@ -348,12 +352,13 @@ def _add_page_routes(router: APIRouter, state: ServiceState) -> None:
 def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
     @router.get("/runs/{run}", responses=NOT_FOUND_ERROR)
     def one(run: str) -> dict[str, Any]:
-        """Return a run's settings, status, versions, hashes, summary and metric names."""
+        """Return a run's settings, status, versions, hashes, summary, metric names and tags."""
         details = state.read_run(run)
         return {
             **details,
             "summary": to_json_types(details["summary"]),
             "metrics": queries.list_metric_names(state.find_store(run), run),
+            "tags": read_tags(state.find_store(run), [run]).get(run, {}),
         }
 
     @router.get(
@@ -470,8 +475,10 @@ def _add_live_update_routes(router: APIRouter, state: ServiceState) -> None:
 
     @router.get("/changes", responses=NOT_FOUND_ERROR)
     def changes(trials: Study = "") -> dict[str, str]:
-        """Return a `marker` that changes whenever a run starts, advances or ends."""
-        return {"marker": " ".join(map(str, queries.read_run_list_change_marker(choose_store(trials))))}
+        """Return a `marker` that changes whenever a run starts, advances, ends or is tagged."""
+        store = choose_store(trials)
+        tags = crc32(json.dumps(read_tags(store)).encode())
+        return {"marker": " ".join(map(str, (*queries.read_run_list_change_marker(store), tags)))}
 
     @router.get(
         "/stream",

@@ -44,6 +44,7 @@ def build_run_page(store: Store, run: str, drawing: Drawing, metrics: Sequence[s
     return {
         "title": runs.runs[0].title,
         "method": method.name,
+        "ending": dashboard_run.explain_ending(runs.runs[0]),
         "limits": [note.replace("`", "") for note in list_limits({"": results})],
         "shown": keys,
         "metrics": list_choices({key: runs.define(names[0]).display_name for key, names in quantities.items()}),

@@ -92,7 +92,7 @@ def build_comparison_data(
     paired = Paired({}, "")
     decisions = {}
     if results.groups:
-        how: Reduction = "mean" if averaged else "final"
+        how: Reduction | None = None if averaged else "final"
         if run_set.define(metric).over_rounds != "final":
             results = replace(results, last=1)
         paired = results.compare(metric, how)
@@ -116,6 +116,7 @@ def build_comparison_data(
     return {
         "metric": metric,
         "x": axis,
+        "columns": {"x": AXES[axis][0], "y": results.get_curve_title(metric) if averaged else metric},
         "level": CONFIDENCE_LEVEL,
         "last": results.last,
         "band": band,

@@ -11,7 +11,7 @@ import operator
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from math import isfinite, nan
@@ -21,7 +21,7 @@ import numpy as np
 
 from fedsim.analysis.render.dashboard import render_chart, render_curve
 from fedsim.analysis.results.digits import Digits
-from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.grouped import Results, find_second_halves
 from fedsim.analysis.results.run_set import (
     METHOD,
     NO_VALUE,
@@ -34,9 +34,10 @@ from fedsim.analysis.results.run_set import (
     sort_naturally,
 )
 from fedsim.analysis.results.update_error import ERROR_RATIO, count_probed_rounds
-from fedsim.analysis.results.variance import AVERAGED, is_estimate
+from fedsim.analysis.results.variance import AVERAGED, describe_second_half, is_estimate
 from fedsim.analysis.views.chart import HeatMap, Picture
 from fedsim.analysis.views.dashboard import Drawing, list_windows, name_group
+from fedsim.analysis.views.dashboard_run import read_late_variance
 from fedsim.analysis.views.run import chart_participation
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -65,6 +66,7 @@ SAMPLE_SIZE = 100
 """The default columns follow from this many of the newest repeats."""
 
 Runs = list[RecordedRun]
+Scores = dict[RecordedRun, str]
 
 
 @dataclass(frozen=True)
@@ -115,7 +117,8 @@ class RunList:
         self._replaced = _find_replaced(store, stored)
         known = {run.row.run: run for run in stored}
         if any(vars(view.search).values()):
-            self._matches = [known[match.run] for match in find_runs(store, view.search) if match.run in known]
+            labels = {name: run.name_method() for name, run in known.items()} if view.search.text else {}
+            self._matches = [known[match.run] for match in find_runs(store, view.search, labels) if match.run in known]
         else:
             self._matches = [run for name, run in known.items() if ARCHIVED not in self._tags.get(name, ())]
         self._studies: dict[RecordedRun, str] = {}
@@ -164,7 +167,7 @@ class RunList:
         column = view.sort.removeprefix("-")
         is_descending = view.sort.startswith("-")
         if column.startswith(METRIC_PREFIX):
-            means = [cell["mean"] for cell in self._summarize(rows, column.removeprefix(METRIC_PREFIX))]
+            means = [cell["mean"] for cell in self._summarize(rows, column.removeprefix(METRIC_PREFIX))[0]]
             signed = np.array(means, np.float64) * (-1 if is_descending else 1)
             return [rows[index] for index in np.argsort(signed, kind="stable")]  # NaN comes last.
         if column:
@@ -176,38 +179,43 @@ class RunList:
     def _list_averaged(self, runs: Runs) -> Runs:
         return _pick_averaged(self._runs, _split(runs, self._repeat_of.__getitem__))
 
-    def _summarize(self, rows: Sequence[Runs], metric: str) -> list[dict[str, Any]]:
-        """Return each row's mean and standard deviation of the runs' last values."""
-        averaged = [
-            [run for run in self._list_averaged(runs) if run.row.status not in ("diverged", "failed")] for runs in rows
-        ]
-        names = {run: name for runs in averaged for run in runs if (name := run.choose_metric(metric))}
+    def _summarize(self, rows: Sequence[Runs], metric: str) -> tuple[list[dict[str, Any]], Scores]:
+        """Return each row's mean and standard deviation of the runs' last values, and each run's value as text."""
+        scored = [run for runs in rows for run in runs if run.row.status not in ("diverged", "failed")]
+        values = self._read_values(scored, metric)
+        is_fraction = self._define(metric).most == 1
+        cells = [_build_cell([values.get(run, nan) for run in self._list_averaged(runs)], is_fraction) for runs in rows]
+        return cells, {run: _format(value, value, is_fraction) for run, value in values.items() if isfinite(value)}
+
+    def _read_values(self, runs: Runs, metric: str) -> dict[RecordedRun, float]:
+        if metric == ERROR_RATIO:
+            curves = self._update_errors
+            return {run: float(curves[run.row.run][1].mean()) for run in runs if run.row.run in curves}
+        if is_estimate(self._define(metric)):
+            return {run: self._read_variance(run, self._second_halves[run]) for run in runs}
+        names = {run: name for run in runs if (name := run.choose_metric(metric))}
         last = {
             run: run.get_summary_section("final").get(name) if run.succeeded else None for run, name in names.items()
         }
-        if metric == ERROR_RATIO:
-            means = {run: float(values.mean()) for run, (_, values) in self._update_errors.items()}
-            return [_build_cell([means.get(run.row.run, nan) for run in runs], is_fraction=False) for runs in averaged]
-        if is_estimate(self._define(metric)):
-            return [
-                _build_cell([self._read_mean_estimate(run) for run in runs], is_fraction=False) for runs in averaged
-            ]
         missing = {(run.row.run, names[run]): run for run, value in last.items() if value is None}
         last |= {missing[key]: value for key, value in queries.read_latest_metric_values(self._store, missing).items()}
-        is_fraction = self._define(metric).most == 1
-        return [_build_cell([_to_number(last.get(run)) for run in runs], is_fraction) for runs in averaged]
+        return {run: _to_number(value) for run, value in last.items()}
 
     @cached_property
     def _update_errors(self) -> dict[str, queries.Series]:
         curves = self._listed_runs.read_curves([ERROR_RATIO])
         return {run: curve for (run, name), curve in curves.items() if name == ERROR_RATIO}
 
-    def _read_mean_estimate(self, run: RecordedRun) -> float:
-        if run.row.summary and run.row.run not in self._listed_runs.probed:
-            return _to_number(run.get_summary_section(SAMPLING_VARIANCE).get("scaled_mean"))
-        curves = RunSet.from_runs(self._store, [run]).read_curves([SAMPLING_VARIANCE])
-        curve = curves.get((run.row.run, SAMPLING_VARIANCE))
-        return nan if curve is None else float(curve[1].mean())
+    @cached_property
+    def _second_halves(self) -> dict[RecordedRun, tuple[int, int]]:
+        """Of all stored runs, because a filter must not change the rounds that a study's runs share."""
+        return find_second_halves(self._stored)
+
+    def _read_variance(self, run: RecordedRun, half: tuple[int, int]) -> float:
+        stored = run.get_summary_section(SAMPLING_VARIANCE).get("second_half")
+        if isinstance(stored, dict) and stored.get("rounds") == [*half] and run.row.run not in self._listed_runs.probed:
+            return _to_number(stored.get("scaled_mean"))
+        return read_late_variance(self._listed_runs, run, half)
 
     @cached_property
     def _sample(self) -> RunSet:
@@ -273,23 +281,25 @@ class RunList:
         keys = dict.fromkeys([*special, *sorted(values, key=lambda key: (len(values[key]) == 1, key))])
         return [{"key": key, "values": sorted(values[key], key=sort_naturally)[:MAX_SUGGESTIONS]} for key in keys]
 
-    def _describe_row(self, runs: Runs) -> dict[str, Any]:
+    def _describe_run(self, run: RecordedRun, scores: Mapping[str, Scores]) -> dict[str, Any]:
+        about = {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
+        own = {column: texts[run] for column, texts in scores.items() if run in texts}
+        return about | {"scores": own, "tags": self._tags.get(run.row.run, {})}
+
+    def _describe_row(self, runs: Runs, scores: Mapping[str, Scores]) -> dict[str, Any]:
+        first, *others = (self._tags.get(run.row.run, {}) for run in runs)
         names = list(dict.fromkeys(run.row.name for run in runs))
         return {
             "label": self._name_row(runs),
             "name": names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more",
             "title": f"{runs[0].title} and {len(names) - 1} more" if len(names) > 1 else runs[0].title,
-            "runs": [
-                {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
-                for run in sorted(runs, key=lambda run: run.seed)
-            ],
+            "runs": [self._describe_run(run, scores) for run in sorted(runs, key=lambda run: run.seed)],
             "statuses": Counter(run.row.status for run in runs),
             "num_settings": len({self._repeat_of[run] for run in runs}),
             "round": min(run.row.round for run in runs),
             "rounds": max(run.row.rounds for run in runs),
             "updated": queries.finite_or_none(max(run.row.updated for run in runs)),
-            "tags": {tag: note for run in runs for tag, note in self._tags.get(run.row.run, {}).items()},
-            "cells": [],
+            "tags": {tag: note for tag, note in first.items() if all(tag in tags for tags in others)},
         }
 
     def _name_row(self, runs: Runs) -> str:
@@ -364,21 +374,22 @@ class RunList:
         sources = self._metric_sources
         page = self._page
         columns = self._columns
-        rows = [self._describe_row(runs) for runs in page]
         titles = []
+        by_column = []
+        scores = {}
         for column in columns:
             metric = column.removeprefix(METRIC_PREFIX)
             cells: Sequence[Any]
             if metric == ERROR_RATIO:
                 counts = [len(rounds) for rounds, _ in self._update_errors.values()]
                 titles.append(f"update error with bias, {count_probed_rounds(counts or [0])}")
-                cells = self._summarize(page, metric)
+                cells, scores[column] = self._summarize(page, metric)
             elif metric != column:
                 declaration = self._define(metric)
                 title = get_display_name(metric, declaration)
                 title += note_training_examples(metric, self._sample.runs)
-                titles.append(f"{title}, mean over rounds" if is_estimate(declaration) else title)
-                cells = self._summarize(page, metric)
+                titles.append(f"{title}, {describe_second_half([])}" if is_estimate(declaration) else title)
+                cells, scores[column] = self._summarize(page, metric)
             else:
                 is_unique = [*map(shorten_key, columns)].count(shorten_key(column)) == 1 and not column.endswith(
                     (".name", ".kind")
@@ -386,8 +397,11 @@ class RunList:
                 title = shorten_key(column) if is_unique else column
                 titles.append("method" if column == METHOD else title)
                 cells = [sorted({self._get_value(run, column) for run in runs}, key=sort_naturally) for runs in page]
-            for row, cell in zip(rows, cells, strict=True):
-                row["cells"].append(cell)
+            by_column.append(cells)
+        rows = [
+            self._describe_row(runs, scores) | {"cells": [cells[k] for cells in by_column]}
+            for k, runs in enumerate(page)
+        ]
         metrics = {name: self._define(name) for name in (*self._table_metrics, *sources.metrics)}
         return {
             "num_runs": len(self._runs.runs),
@@ -417,11 +431,13 @@ def _build_cell(numbers: Sequence[float], is_fraction: bool) -> dict[str, Any]:
     if not len(values):
         return {"mean": None, "sd": None, "count": 0, "text": []}
     sd = float(values.std(ddof=1)) if len(values) > 1 else nan
-    scale = 100 if is_fraction else 1
-    digits = Digits.choose(float(values.mean()), scale if is_fraction else None)
-    text = [digits.format(scale * float(values.mean())), digits.format(scale * sd)]
+    text = [_format(number, float(values.mean()), is_fraction) for number in (float(values.mean()), sd)]
     mean = queries.finite_or_none(float(values.mean()))
     return {"mean": mean, "sd": queries.finite_or_none(sd), "count": len(values), "text": text[: len(values)]}
+
+
+def _format(number: float, mean: float, is_fraction: bool) -> str:
+    return Digits.choose(mean, 100).format(100 * number) if is_fraction else Digits.choose(mean).format(number)
 
 
 def _to_number(value: Any) -> float:

@@ -3,24 +3,36 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
+from math import isfinite
+from pathlib import Path
 from typing import Any
 
-from fedsim.analysis.results.decisions import INTERVALS
+from fedsim.analysis.comparison_files import TABLE_CSV_FILE
+from fedsim.analysis.results.decisions import INTERVALS, Paired
+from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import rank_notes
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, format_key_value
-from fedsim.analysis.results.study_plan import PlanEntry
+from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
+from fedsim.analysis.views.cells import format_interval
 from fedsim.analysis.views.table import NOTE_LINES, build_final_values_caption
 from fedsim.analysis.views.verdict import state_verdict
+from fedsim.metrics.metric import Metric
+from fedsim.run_folder.discovery import PLAN_FILE
 from fedsim.service.run_comparison import serialize_decision
 from fedsim.store.database import Store
 from fedsim.store.plans import find_plan_hashes
 from fedsim.store.search import name_study
 
 MAX_STUDIES = 5
+MAX_MISSING = 5
+IDLE_S = 600.0
+"""A study whose folder is not at hand counts as over when none of its runs has reported for so long."""
 Planned = Mapping[RecordedRun, PlanEntry]
 
 
@@ -33,7 +45,29 @@ def list_verdicts(store: Store, shown: Iterable[RecordedRun], stored: Iterable[R
     studies: dict[tuple[str, str | None], list[RecordedRun]] = {}
     for run in sorted(runs, key=lambda run: (folders.index(_get_study(run)), run.position)):
         studies.setdefault((_get_study(run), plans.get(run.row.run)), []).append(run)
-    return [_describe_study(store, tuple(own)) for own in studies.values()]
+    return [_describe_study(store, tuple(own), hash, _is_over(folder, own)) for (folder, hash), own in studies.items()]
+
+
+def _is_over(study: str, runs: Sequence[RecordedRun]) -> bool:
+    """Tell a study whose missing runs were deleted, or never came, from one that is between two runs."""
+    if any(run.row.status == "running" for run in runs):
+        return False
+    latest = max(run.row.updated for run in runs)
+    with suppress(OSError, ValueError):
+        if Path(study, TABLE_CSV_FILE).stat().st_mtime >= max(latest, Path(study, PLAN_FILE).stat().st_mtime):
+            return True
+    return time.time() - latest > IDLE_S
+
+
+def _name_missing(store: Store, runs: Sequence[RecordedRun], plan_hash: str | None) -> list[str]:
+    plan = read_stored_plan(store, plan_hash) if plan_hash else read_plan(Path(_get_study(runs[0])))
+    present = {os.path.basename(run.row.folder) for run in runs}
+    missing = (entry for folder, entry in plan.items() if entry.is_current and folder not in present)
+    return [", ".join(filter(None, (entry.name, _name_setting(entry), f"seed {entry.seed}"))) for entry in missing]
+
+
+def _name_setting(entry: PlanEntry) -> str:
+    return ", ".join(format_key_value(key, value) for key, value in entry.setting.items())
 
 
 def _keep_compared(runs: Iterable[RecordedRun]) -> Iterator[RecordedRun]:
@@ -46,12 +80,12 @@ def _get_study(run: RecordedRun) -> str:
 
 # A run is the same object until it or its plan changes.
 @lru_cache(maxsize=4 * MAX_STUDIES)
-def _describe_study(store: Store, runs: Sequence[RecordedRun]) -> dict[str, Any]:
+def _describe_study(store: Store, runs: Sequence[RecordedRun], plan_hash: str | None, is_over: bool) -> dict[str, Any]:
     planned = {run: run.entry for run in runs if run.entry}
     design = planned[runs[0]].design
     study = {"study": name_study(store, runs[0].row.folder), "last": design.last, "settings": [], "notes": []}
     ended = len({run.row.folder for run in runs if run.row.status != "running"})
-    if ended < design.num_runs:
+    if ended < design.num_runs and not is_over:
         return study | {"metric": None, "basis": f"There is none yet: {ended} of {design.num_runs} runs have ended."}
     run_set = RunSet.from_runs(store, runs)
     metric = run_set.main_metric
@@ -59,26 +93,45 @@ def _describe_study(store: Store, runs: Sequence[RecordedRun]) -> dict[str, Any]
         return study | {"metric": None, "basis": "No run has a result."}
     settings = _group_by_setting(run_set, planned, design.last)
     declaration = run_set.define(metric)
+    percent = declaration.most == 1
     verdicts = []
     for setting, results in settings.items():
         paired = results.compare(metric)
-        text = state_verdict(paired, results.titles, declaration)
+        text = state_verdict(paired, results.titles, declaration, percent=percent)
+        leader = _describe_leader(paired, results.titles, declaration, percent)
         decisions = {name: serialize_decision(decision) for name, decision in paired.decisions.items()}
-        verdicts.append({"setting": setting, "baseline": paired.baseline, "verdict": text, "decisions": decisions})
-    period = "all rounds"
+        verdicts.append(
+            {"setting": setting, "baseline": paired.baseline, "verdict": text, "leader": leader, "decisions": decisions}
+        )
+    period = next(iter(settings.values())).describe_mean(metric)
     if declaration.over_rounds == "final":
         averaged = min(results.count_averaged(metric) for results in settings.values())
         period = build_final_values_caption(design.last, averaged)
-    basis = f"By {declaration.display_name} ({period}), with {INTERVALS} of the differences."
+    basis = f"By {declaration.display_name} ({period}), with {INTERVALS} of the differences"
+    basis += ", in percentage points." if percent else "."
     notes = rank_notes(settings, metric)[0][:NOTE_LINES]
+    if missing := _name_missing(store, runs, plan_hash):
+        more = f"; and {len(missing) - MAX_MISSING} more" if len(missing) > MAX_MISSING else ""
+        notes.insert(0, f"Missing from this verdict: {'; '.join(missing[:MAX_MISSING])}{more}.")
     return study | {"metric": metric, "basis": basis, "settings": verdicts, "notes": notes}
+
+
+def _describe_leader(paired: Paired, names: Mapping[str, str], metric: Metric, percent: bool) -> str:
+    """Name the best mean, with its difference to the baseline. If that is the baseline's, the next method has one."""
+    means = {label: interval.mean for label, interval in paired.intervals.items() if isfinite(interval.mean)}
+    if metric.better is None or len(means) < 2:
+        return ""
+    leader, second, *_ = sorted(means, key=means.__getitem__, reverse=metric.better == "higher")
+    rival = second if leader == paired.baseline else paired.baseline
+    mean = f"{100 * means[leader]:.1f} %" if percent else choose_digits(means[leader], metric).format(means[leader])
+    lead = format_interval(paired.judge(leader, rival).shown_interval, metric, percent, "+")
+    return f"{names[leader]} has the best mean: {mean}, {lead} against {names[rival]}."
 
 
 def _group_by_setting(runs: RunSet, planned: Planned, last: int) -> dict[str, Results]:
     groups: dict[str, dict[str, list[RecordedRun]]] = {}
     for run, entry in planned.items():
-        setting = ", ".join(format_key_value(key, value) for key, value in entry.setting.items())
-        groups.setdefault(setting, {}).setdefault(entry.name, []).append(run)
+        groups.setdefault(_name_setting(entry), {}).setdefault(entry.name, []).append(run)
     baselines = {entry.name for entry in planned.values() if entry.is_baseline}
     settings = {}
     for setting, named in groups.items():

@@ -22,6 +22,7 @@ RUNS = schema.runs.c
 
 ARCHIVED = "archived"
 """Runs with this tag are listed only when the filter asks for the tag."""
+_SEED = re.compile(r"(?:^|,?\s)seed\s*[=:]?\s*([0-9]+)(?!\S)")
 
 
 @dataclass(frozen=True)
@@ -64,11 +65,14 @@ class RunSearchResult(NamedTuple):
         return ", ".join(f"{tag} ({note})" if note else tag for tag, note in self.tags.items())
 
 
-def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
+def find_runs(
+    store: Store, which: RunFilter, labels: Mapping[str, str] = MappingProxyType({})
+) -> list[RunSearchResult]:
     """Return the runs in the results database that match a filter, newest first.
 
     The filter's search words ignore case. They are looked for in each run's id, name, strategy, seed, status, folder,
-    tags and notes, and in the name of the comparison or sweep that the run belongs to.
+    tags and notes, and in the name of the comparison or sweep that the run belongs to. `labels` are further texts
+    by run id. The words "seed 3" select that seed.
     """
     query = store.select_runs("run", "name", "strategy", "seed", "status", "folder")
     columns = query.selected_columns
@@ -79,7 +83,9 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
         reference_folder = connection.execute(select(RUNS.folder).where(RUNS.run == which.same_study_as)).scalar() or ""
     tags = read_tags(store)
     home = find_database_folder(store)
-    words = (which.text or "").casefold().split()
+    search = (which.text or "").casefold()
+    seeds = {*_SEED.findall(search)}
+    words = _SEED.sub(" ", search).split()
     study_folder = _get_study_folder(reference_folder, home)
     trials = {} if which.trials is None else find_trials(store)
     matches = []
@@ -95,9 +101,11 @@ def find_runs(store: Store, which: RunFilter) -> list[RunSearchResult]:
             and (not study_folder or _get_study_folder(row[5], home) != study_folder)
         ):
             continue
+        if seeds and row[3] not in seeds:
+            continue
         match = RunSearchResult(row[0], row[5], home, run_tags)
         if words:
-            text = "\n".join((*row, match.group, match.tags_text)).casefold()
+            text = "\n".join((*row, match.group, match.tags_text, labels.get(row[0], ""))).casefold()
             if not all(word in text for word in words):
                 continue
         matches.append(match)

@@ -90,6 +90,9 @@ def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
         "caption": describe_panel_bands([chart]),
         "curves": curves,
         "x": chart.x_label,
+        "y": f"{chart.title} ({chart.unit})" if chart.unit else chart.title,
+        "metric": chart.metric,
+        "averaged": chart.averaged,
     }
     # The axis follows the data, but stays within the values that the quantity can have.
     drawn = np.concatenate([np.zeros(0), *(curve.mean for curve in chart.curves.values())])

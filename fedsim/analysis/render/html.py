@@ -44,11 +44,16 @@ class HtmlReportSection:
 
     def to_html(self) -> str:
         """Return the section's HTML, with a heading that links to itself."""
-        title = escape(self.title)
+        title = _mark_up(self.title)
         if self.folded:
             return f'<details class="card" id="{self.anchor}"><summary>{title}</summary>{self.body}</details>'
         heading = f'<h2><a href="#{self.anchor}">{title}</a></h2>'
         return f'<section class="card part" id="{self.anchor}">{heading}{self.body}</section>'
+
+
+def _mark_up(text: str) -> str:
+    """Escape a text in which backticks enclose code."""
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text))
 
 
 def render_html(table: TableContent, *, has_caption: bool = True) -> str:
@@ -57,16 +62,17 @@ def render_html(table: TableContent, *, has_caption: bool = True) -> str:
     head = "".join(f'<th scope="col"{kinds[k]}>{escape(cell)}</th>' for k, cell in enumerate(table.flat_header))
     body = ""
     for row in table.rows:
-        name, *cells = (escape(cell) if isinstance(cell, str) else cell.join(escape, "<b>{}</b>") for cell in row)
+        name, *cells = (_mark_up(cell) if isinstance(cell, str) else cell.join(_mark_up, "<b>{}</b>") for cell in row)
         data = "".join(f"<td{kinds[k]}>{cell}</td>" for k, cell in enumerate(cells, start=1))
         body += f'<tr><th scope="row">{name}</th>{data}</tr>'
-    caption = f"<caption>{escape(table.title)}</caption>" if has_caption else ""
+    caption = f"<caption>{_mark_up(table.title)}</caption>" if has_caption else ""
     html = _scroll(f"<table>{caption}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>", table.title)
-    return escape_control_characters(html + "".join(f"<p>{escape(note)}</p>" for note in table.notes))
+    return escape_control_characters(html + "".join(f"<p>{_mark_up(note)}</p>" for note in table.notes))
 
 
 def _scroll(html: str, title: str) -> str:
-    region = f'tabindex="0" role="region" aria-label="{escape(title)}"'
+    label = escape(title.replace("`", ""))
+    region = f'tabindex="0" role="region" aria-label="{label}"'
     return f'<div class="wide" style="overflow-x:auto" {region}>{html}</div>'
 
 
@@ -102,7 +108,7 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
         if not isinstance(panel, MetricSubplot) or panel.curves
     )
     links = "".join(
-        f'<li><a href="#{section.anchor}">{escape(re.split(" [(]|;", section.title)[0])}</a></li>'
+        f'<li><a href="#{section.anchor}">{_mark_up(re.split(" [(]|;", section.title)[0])}</a></li>'
         for section in sections
     )
     package = files(__package__)
@@ -114,7 +120,7 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
         links=f'<nav aria-label="Sections"><ul class="links">{links}</ul></nav>' if len(sections) > 2 else "",
         legend=f'<ul class="legend" aria-label="Curves">{legend}</ul>' if labels else "",
         charts=f'<div class="charts">{charts}</div>' if charts else "",
-        caption=f'<p class="quiet">{escape(caption)}</p>' if caption else "",
+        caption=f'<p class="quiet">{_mark_up(caption)}</p>' if caption else "",
         sections=escape_control_characters("".join(section.to_html() for section in sections if not section.leads)),
         lead=escape_control_characters("".join(section.to_html() for section in sections if section.leads)),
     )

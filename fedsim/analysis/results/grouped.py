@@ -5,11 +5,12 @@ A group counts the latest successful run of each seed. If none succeeded, it has
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import nan
+from math import isnan, nan
 
 import numpy as np
 
@@ -25,7 +26,15 @@ from fedsim.analysis.results.run_set import (
     pick_run_per_seed,
 )
 from fedsim.analysis.results.update_error import ERROR_RATIO
-from fedsim.analysis.results.variance import AVERAGED, average_recent_rounds, describe_rounds, is_estimate
+from fedsim.analysis.results.variance import (
+    AVERAGED,
+    average_between,
+    average_recent_rounds,
+    describe_rounds,
+    describe_second_half,
+    find_second_half,
+    is_estimate,
+)
 from fedsim.analysis.results.vectors import read_client_scores, read_folder_client_scores
 from fedsim.analysis.results.x_axis import BUDGET_METRICS
 from fedsim.metrics.client_scores import ClientScores
@@ -58,6 +67,20 @@ def find_last(runs: Iterable[RecordedRun]) -> int:
     """Return the number of final evaluations that the runs' studies averaged, or 1 if they disagree."""
     counts = {run.entry.design.last for run in runs if run.entry}
     return counts.pop() if len(counts) == 1 else 1
+
+
+def find_second_halves(runs: Iterable[RecordedRun]) -> dict[RecordedRun, tuple[int, int]]:
+    """Return the rounds over which each run's variance is averaged. One setting of a study shares them."""
+    halves = {}
+    settings: dict[object, list[RecordedRun]] = {}
+    for run in runs:
+        if run.succeeded and run.entry and run.entry.is_current:
+            settings.setdefault((run.row.folder.rpartition(os.sep)[0], *run.entry.setting.items()), []).append(run)
+        else:
+            halves[run] = find_second_half([run.row.round])
+    for rivals in settings.values():
+        halves |= dict.fromkeys(rivals, find_second_half(run.row.round for run in rivals))
+    return halves
 
 
 def _describe_method(name: str, style: int, runs: Sequence[RecordedRun]) -> Method:
@@ -168,8 +191,10 @@ class Results:
             return False
         return self.define(metric, requested).better is not None or self.runs.catalog.define(metric).better is None
 
-    def describe_mean(self, metric: str) -> str:
-        """Say over which rounds a table averages a metric."""
+    def describe_mean(self, metric: str, how: Reduction | None = None) -> str:
+        """Say over which rounds `read_values` averages a metric."""
+        if how is None and self.describe_averaging(metric):
+            return describe_second_half([self.second_half])
         if metric.startswith("probe"):
             return "mean over probes"
         return describe_rounds(curve for label in self.groups for curve in self.read_curves(metric, label).values())
@@ -205,7 +230,9 @@ class Results:
         return {seed: curve for seed, run in runs.items() if (curve := self.read_curve(run, metric))}
 
     def read_values(self, metric: str, label: str, how: Reduction | None = None) -> dict[int, float]:
-        """Return one number per seed. By default, the metric declares how its curve is reduced."""
+        """Return one number per seed. By default, the metric declares how, and the variance is a late mean."""
+        if how is None and self.describe_averaging(metric):
+            return self.read_late_variances(label)
         how = how or self.runs.define(metric).over_rounds
         return {seed: reduce_curve(curve, how, self.last) for seed, curve in self.read_curves(metric, label).items()}
 
@@ -217,15 +244,13 @@ class Results:
     @cached_property
     def second_half(self) -> tuple[int, int]:
         """The first and the last round of the second half of the rounds that all counted runs share."""
-        last = min((run.row.round for runs in self.counted.values() for run in runs.values()), default=0)
-        return last // 2 + 1, last
+        return find_second_half(run.row.round for runs in self.counted.values() for run in runs.values())
 
     def read_late_variances(self, label: str) -> dict[int, float]:
-        """Return each seed's mean variance in the `second_half`, where a slow start no longer lowers it."""
-        first, last = self.second_half
+        """Return each seed's mean variance in the `second_half`."""
         curves = self.read_curves(SAMPLING_VARIANCE, label) if self._has_estimate else {}
-        late = {seed: values[(rounds >= first) & (rounds <= last)] for seed, (rounds, values) in curves.items()}
-        return {seed: float(values.mean()) for seed, values in late.items() if len(values)}
+        late = {seed: average_between(curve, *self.second_half) for seed, curve in curves.items()}
+        return {seed: mean for seed, mean in late.items() if not isnan(mean)}
 
     def compare(self, metric: str, how: Reduction | None = None) -> Paired:
         values = {label: self.read_values(metric, label, how) for label in self.groups}

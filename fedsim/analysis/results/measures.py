@@ -10,11 +10,11 @@ from math import isfinite, isnan, nan
 import numpy as np
 
 from fedsim.analysis.results.definitions import find_mixed_definitions
-from fedsim.analysis.results.grouped import reduce_curve
+from fedsim.analysis.results.grouped import find_second_halves, reduce_curve
 from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.update_error import ERROR_RATIO
-from fedsim.analysis.results.variance import describe_rounds, is_estimate
+from fedsim.analysis.results.variance import average_between, describe_rounds, describe_second_half, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, measure_spending
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range
@@ -122,9 +122,15 @@ class Measure:
 
     @cached_property
     def averages_rounds(self) -> bool:
-        """Whether the number is a mean over all rounds, because one round's value is too noisy."""
+        """Whether the number is a mean over many rounds, because one round's value is too noisy."""
         is_noisy = self.metric == ERROR_RATIO or is_estimate(self.runs.define(self.metric))
         return self.last == 1 and self.target is None and is_noisy
+
+    @cached_property
+    def _second_halves(self) -> dict[RecordedRun, tuple[int, int]]:
+        """The rounds that give each run's variance. Empty for any other number."""
+        is_variance = self.averages_rounds and self.budget is None and self.metric != ERROR_RATIO
+        return find_second_halves(self.runs.runs) if is_variance else {}
 
     @cached_property
     def title(self) -> str:
@@ -140,6 +146,8 @@ class Measure:
         """Which part of a run the number describes, for a caption."""
         if self.target is not None:
             return "in the first evaluation that reaches it"
+        if self._second_halves:
+            return f"as the {describe_second_half(half for run, half in self._second_halves.items() if run.succeeded)}"
         if self.averages_rounds and self.budget is None:
             curves = (self._read_curve(run, self.metric) for run in self.runs.runs)
             return f"as the {describe_rounds(filter(None, curves))}"
@@ -179,6 +187,9 @@ class Measure:
             higher = self.direction == "higher"
             reached = rounds_to_target(rounds.tolist(), values, self.target, higher_is_better=higher)
             return Sample(reached.round, UNREACHED if reached.censored else "", stand_in, reached)
+        if half := self._second_halves.get(run):
+            mean = average_between(curve, *half)
+            return Sample(problem=NOT_MEASURED) if isnan(mean) else self._build_sample(mean, "", "")
         problem = ""
         if self.averages_rounds and self.budget is not None and self.budget[0] == "round":
             # The last round before the limit may have had too few participants.

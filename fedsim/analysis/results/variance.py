@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from math import nan
 from typing import Any
 
 import numpy as np
@@ -81,6 +82,31 @@ def average_recent_rounds(curve: Series) -> Series:
         totals[lag:] += np.where(is_recent, values[:-lag], 0.0)
         counts[lag:] += is_recent
     return rounds, totals / counts
+
+
+def find_second_half(lengths: Iterable[int]) -> tuple[int, int]:
+    """Return the first and the last round of the second half of the rounds that runs of these lengths share.
+
+    A view's one number for the variance is the mean over those rounds, where a slow start no longer lowers it.
+    """
+    last = min(lengths, default=0)
+    return last // 2 + 1, last
+
+
+def average_between(curve: Series, first: int, last: int) -> float:
+    """Return the mean of a curve from one round to another, or NaN if it has no value there."""
+    rounds, values = curve
+    kept = values[(rounds >= first) & (rounds <= last)]
+    return float(kept.mean()) if len(kept) else nan
+
+
+def describe_second_half(halves: Iterable[tuple[int, int]]) -> str:
+    """Say over which rounds the variance is averaged."""
+    spans = {*halves}
+    if len(spans) != 1:
+        return "mean over the second half"
+    first, last = spans.pop()
+    return f"mean over the second half, rounds {first} to {last}"
 
 
 def describe_rounds(curves: Iterable[Series]) -> str:

@@ -47,6 +47,7 @@ class TrainingBudgetCurves:
     axis : `virtual_s` or `client_updates`.
     runs : by label and seed, the budget that was spent at each evaluation, and the metric's value there.
     caveats : why the axis is unreliable, if it is.
+    decides : as in `build_paired_table`.
     """
 
     metric: str
@@ -54,6 +55,7 @@ class TrainingBudgetCurves:
     runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
     catalog: MetricCatalog = field(default_factory=MetricCatalog, compare=False, repr=False)
     caveats: tuple[str, ...] = ()
+    decides: bool = False
 
     @property
     def _axis_label(self) -> str:
@@ -107,7 +109,7 @@ class TrainingBudgetCurves:
         seeds = sorted({seed for runs in self.runs.values() for seed in runs})
         values = {label: {seed: measure(*runs[seed]) for seed in sorted(runs)} for label, runs in self.runs.items()}
         shown = ("seeds", "difference", "p (Holm)")
-        table = build_paired_table(title, Paired(values, baseline), {}, shown, seeds=len(seeds))
+        table = build_paired_table(title, Paired(values, baseline), {}, shown, seeds=len(seeds), decides=self.decides)
         return replace(table, notes=(*table.notes, *(f"{text[0].upper()}{text[1:]}." for text in self.caveats)))
 
 
@@ -163,12 +165,14 @@ def plot_against_bytes_sent(panel: MetricSubplot, results: Results) -> MetricSub
     return replace(panel, title=f"{panel.title} over bytes", curves=curves, x_axis=BYTES_UP)
 
 
-def list_budget_tables(results: Results, metric: str, target: float | None = None) -> Iterator[Table]:
+def list_budget_tables(
+    results: Results, metric: str, target: float | None = None, *, decides: bool = False
+) -> Iterator[Table]:
     """Yield the metric after equal time and equally many updates, and the time and updates needed for a target."""
     names = results.titles
     baseline = names[results.baseline or next(iter(names))]
     for curves in build_budget_curves(metric, results):
-        named = replace(curves, runs={names[label]: runs for label, runs in curves.runs.items()})
+        named = replace(curves, runs={names[label]: runs for label, runs in curves.runs.items()}, decides=decides)
         yield named.tabulate_at_equal_budget(baseline)
         if target is not None:
             yield named.tabulate_cost_to_target(baseline, target)

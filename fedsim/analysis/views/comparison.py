@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from math import nan
 from typing import TYPE_CHECKING
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
-from fedsim.analysis.results.decisions import INTERVALS, UNBEATEN, Paired
+from fedsim.analysis.results.decisions import INTERVALS, UNBEATEN, Paired, compute_level
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import (
     ANSWER_COLUMNS,
@@ -22,7 +23,11 @@ from fedsim.analysis.results.facts import (
     rank_notes,
 )
 from fedsim.analysis.results.grouped import Results
-from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, compute_median_rounds_to_target
+from fedsim.analysis.results.paired_statistics import (
+    CONFIDENCE_LEVEL,
+    compute_extra_rounds_to_target,
+    compute_median_rounds_to_target,
+)
 from fedsim.analysis.results.run_set import note_training_examples
 from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
@@ -44,6 +49,7 @@ from fedsim.analysis.views.verdict import state_verdict
 from fedsim.core.wording import count_noun
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
+from fedsim.metrics.metric import Reduction
 from fedsim.metrics.registry import format_unit
 from fedsim.metrics.validity import NOT_MEASURED
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET
@@ -66,8 +72,8 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
     main = comparison._main
     if main is None:
         return Table("No run has a result", ("",), ())
-    paired = comparison._pair(main)
-    table = _build_metric_table(comparison, main, [])
+    paired = _pair_as_shown(comparison, main)
+    table = _build_metric_table(comparison, main, [], decides=bool(paired.decisions))
     if paired.decisions:
         table = _show_decisions(table, paired, results, main.metric)
     columns = _list_answer_columns(comparison, main)
@@ -101,6 +107,17 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
             gap = "\n  "
         title = f"{title.removesuffix(')')};{gap}{INTERVALS})"
     return replace(add_columns(table, columns), title=title, notes=tuple(notes))
+
+
+def _pair_as_shown(comparison: ComparisonStatistics, measure: ComparisonMetric) -> Paired:
+    """The data files, and a card's records, also have the variance of all rounds. A reader gets the second half."""
+    paired = comparison._pair(measure)
+    results = comparison._results
+    if not results.describe_averaging(measure.metric):
+        return paired
+    late = {label: results.read_late_variances(label) for label in paired.values}
+    values = {label: {seed: late[label].get(seed, nan) for seed in seeds} for label, seeds in paired.values.items()}
+    return replace(paired, values=values)
 
 
 def _show_decisions(table: Table, paired: Paired, results: Results, name: str) -> Table:
@@ -149,30 +166,42 @@ def build_comparison_tables(comparison: ComparisonStatistics) -> list[Table]:
     """Return the tables of a fixed grid's trials, of each metric, and of the rounds to the target."""
     tuning = comparison.tuning
     trials = [build_trials_table(tuning, comparison._results)] if tuning and tuning.budget is None else []
-    return [*trials, *(table for _, table in list_measured_tables(comparison))]
+    return [*trials, *(table for _, table in list_measured_tables(comparison, decides=True))]
 
 
-def list_measured_tables(comparison: ComparisonStatistics) -> Iterator[tuple[str, Table]]:
-    """Yield the tables of results, each after the name of its metric."""
+def list_measured_tables(comparison: ComparisonStatistics, *, decides: bool = False) -> Iterator[tuple[str, Table]]:
+    """Yield the tables of results, each after the name of its metric. With `decides`, they agree with the answer."""
     for measure in sorted(comparison.measures, key=lambda measure: measure.metric in RANKED_ON_REQUEST):
-        yield measure.name, _build_metric_table(comparison, measure, ["difference", "p", "p (Holm)"])
+        yield measure.name, _build_metric_table(comparison, measure, ["difference", "p", "p (Holm)"], decides=decides)
     yield from (("", table) for table in build_client_tables(comparison._results))
     if (target := comparison.target) is not None:
-        yield ROUNDS_TO_TARGET, _build_rounds_to_target_table(comparison)
+        yield ROUNDS_TO_TARGET, _build_rounds_to_target_table(comparison, decides=decides)
     metric = comparison._budget_metric
     level = target.value if target is not None and target.metric == metric else None
-    yield from ((metric, table) for table in list_budget_tables(comparison._results, metric, level))
+    yield from ((metric, table) for table in list_budget_tables(comparison._results, metric, level, decides=decides))
 
 
-def _build_metric_table(comparison: ComparisonStatistics, measure: ComparisonMetric, tests: Sequence[str]) -> Table:
+def _build_metric_table(
+    comparison: ComparisonStatistics, measure: ComparisonMetric, tests: Sequence[str], *, decides: bool
+) -> Table:
     period = build_final_values_caption(comparison.last, comparison.count_evaluations_in_final_mean(measure))
-    paired = comparison._pair(measure)
+    paired = _pair_as_shown(comparison, measure) if decides else comparison._pair(measure)
     seeds = len(comparison.seeds)
     shown = list(tests)
     if any(mean.count < seeds for mean in paired.intervals.values()):
         shown.append("seeds")
     results = comparison._results
-    return build_metric_table(results, measure.metric, paired, period, shown, seeds, comparison.extra_metrics)
+    return build_metric_table(
+        results,
+        measure.metric,
+        paired,
+        period,
+        shown,
+        seeds,
+        comparison.extra_metrics,
+        how=None if decides else measure.reduction,
+        decides=decides,
+    )
 
 
 def build_metric_table(
@@ -183,24 +212,30 @@ def build_metric_table(
     shown: Collection[str],
     seeds: int = 0,
     requested: Sequence[str] = (),
+    *,
+    how: Reduction | None = None,
+    decides: bool = False,
 ) -> Table:
     """Return one metric's `build_paired_table` with its title and caveats. `final` says what a final value is."""
     declaration = results.define(metric, requested)
-    periods = {"final": final, "mean": results.describe_mean(metric), "cumulative": "the whole run"}
+    periods = {"final": final, "mean": results.describe_mean(metric, how), "cumulative": "the whole run"}
     direction = f"; {declaration.better} is better" if declaration.better else ""
     if not results.is_tested(metric, requested):
         direction = "; not ranked"
         shown = {"seeds"} & {*shown}
     title = f"{results.get_title(metric)} ({periods[declaration.over_rounds]}{direction})"
-    table = build_paired_table(title, paired, results.titles, shown, results.runs.catalog.define(metric), seeds)
+    table = build_paired_table(
+        title, paired, results.titles, shown, results.runs.catalog.define(metric), seeds, decides=decides
+    )
     return replace(table, notes=list_caveats({"": results}, metric))
 
 
-def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
+def _build_rounds_to_target_table(comparison: ComparisonStatistics, *, decides: bool) -> Table:
     assert comparison.target is not None, "the comparison has no target"
     target = comparison.target
     names = comparison._results.titles
     rows = []
+    level = compute_level(len(comparison.labels) - 1) if decides else comparison.difference_level
     catalog = comparison._results.runs.catalog
     sign = "at least" if catalog.higher_is_better(target.metric) else "at most"
     remarks = "; 95 % of the best strategy's improvement" if target.chosen else ""
@@ -213,12 +248,14 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics) -> Table:
         if label == comparison.baseline:
             cells += ["baseline", ""]
         else:
+            rounds = comparison.rounds_to_target
+            extra = compute_extra_rounds_to_target(rounds[label], rounds[comparison.baseline], level=level)
             cells += [
-                format_difference_with_interval(comparison.compute_extra_rounds_to_target(label)),
+                format_difference_with_interval(extra),
                 format_number(comparison.compute_log_rank_p_value(label), ".2g"),
             ]
         rows.append(tuple(cells))
-    versus = name_difference(names[comparison.baseline], comparison.difference_level)
+    versus = name_difference(names[comparison.baseline], level)
     header = ("", "median", "reached", versus, "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
     all_runs = [run for label in comparison.labels for run in comparison._list_measured_rounds(label)]
@@ -247,7 +284,7 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
     for measure in comparison._main_first:
         unit = format_unit(measure.metric, measure.declaration)
-        paired = comparison._pair(measure)
+        paired = _pair_as_shown(comparison, measure)
         unbeaten = paired.find_unbeaten()
         metric = measure.declaration or measure.metric
         cells = [replace(format_cell(mean, metric), bold=label in unbeaten) for label, mean in paired.intervals.items()]
@@ -256,7 +293,7 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
         columns.append((measure.name, heading + _ARROWS[measure.better_direction], cells))
     notes = []
     if (main := comparison._main) and len(comparison.labels) > 1:
-        verdict = state_verdict(comparison._pair(main), results.titles, results.define(main.metric))
+        verdict = state_verdict(_pair_as_shown(comparison, main), results.titles, results.define(main.metric))
         notes.append(f"By {main.title}, with {INTERVALS}: {verdict}")
     if (target := comparison.target) is not None:
         heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
@@ -310,7 +347,7 @@ def _format_rounds_to_target(comparison: ComparisonStatistics) -> Iterator[CellT
         yield CellText(str(compute_median_rounds_to_target(runs)), note=note)
 
 
-def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
+def build_comparison_panels(comparison: ComparisonStatistics, band: str = "ci") -> list[Chart]:
     """Return the charts by label: accuracy, loss, paired differences, variance and client scores."""
     results = comparison._results
     labels = comparison.labels
@@ -324,8 +361,6 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
         scores.insert(0, comparison._main.name)
     has_estimate = SAMPLING_VARIANCE in measures and results.describe_averaging(SAMPLING_VARIANCE)
     variances = [SAMPLING_VARIANCE, "objective_tv"] if has_estimate else ["update_variance"]
-    # The same kind as in the tables.
-    band = "ci"
     plots = []
     for metric in (
         measures[name].metric for name in dict.fromkeys((*scores, *variances, "probe_variance")) if name in measures
@@ -335,7 +370,7 @@ def build_comparison_panels(comparison: ComparisonStatistics) -> list[Chart]:
     main = next((measures[name] for name in scores if name in measures), None)
     if main is not None:
         plots += filter(None, [plot_against_bytes_sent(plots[0], results)])
-    paired = None if main is None else comparison._pair(main)
+    paired = None if main is None else _pair_as_shown(comparison, main)
     return arrange_panels(results, plots, paired, comparison._budget_metric, band)
 
 

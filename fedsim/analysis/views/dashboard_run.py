@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from math import nan
 
 import numpy as np
 
@@ -15,7 +16,16 @@ from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.outlines import read_means
 from fedsim.analysis.results.run_set import UNRELIABLE, RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.update_error import describe_update_error
-from fedsim.analysis.results.variance import AVERAGED, FROM_PROBE, PROBED_VARIANCE, WINDOW, is_estimate
+from fedsim.analysis.results.variance import (
+    FROM_PROBE,
+    PROBED_VARIANCE,
+    WINDOW,
+    average_between,
+    describe_second_half,
+    find_second_half,
+    is_estimate,
+    scale_by_server_rate,
+)
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.chart import Bars, MetricSubplot, Picture
 from fedsim.analysis.views.classes import chart_run_classes
@@ -24,7 +34,9 @@ from fedsim.analysis.views.dashboard import Drawing
 from fedsim.analysis.views.run import chart_graphs, chart_participation
 from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.class_scores import list_never_predicted, name_classes
 from fedsim.metrics.doubts import get_probed_rule
+from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.tenths import AXIS, SUFFIX, is_tenth
 from fedsim.store.database import Store
@@ -121,20 +133,15 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
     names = dict.fromkeys((runs.main_metric or "", *_HEADLINES, "dp_epsilon_mean"))
     wanted = [(row.run, name) for name in names if name in charts]
     latest = {name: value for (_, name), value in read_latest_metric_values(store, wanted).items()}
-    recent = read_metric_curves(store, {(row.run, n): row.round - WINDOW for n in ("round_s", "sampling_variance")})
+    recent = read_metric_curves(store, {(row.run, "round_s"): row.round - WINDOW})
     means = {name: float(values.mean()) for (_, name), (_, values) in recent.items()}
     notes = {name: note_training_examples(name, [run]).removeprefix(", ") for name in latest}
     notes["cohort_size"] = f"of {row.num_clients:,}"
-    if has_estimate and runs.probed:
-        rounds, values = runs.read_curves([PROBED_VARIANCE])[row.run, PROBED_VARIANCE]
-        latest["sampling_variance"] = float(values[-1])
-        notes["sampling_variance"] = f"round {rounds[-1]}{FROM_PROBE}"
-    elif has_estimate and "sampling_variance" in means:
-        latest["sampling_variance"] = means["sampling_variance"]
-        notes["sampling_variance"] = AVERAGED
-        if runs.find_doubts("sampling_variance"):
-            notes["sampling_variance"] += ", unreliable"
-        elif not row.summary:
+    if has_estimate:
+        half = find_second_half([row.round])
+        latest["sampling_variance"] = read_late_variance(runs, run, half)
+        notes["sampling_variance"] = describe_second_half([half])
+        if not row.summary and not runs.find_doubts("sampling_variance"):
             notes["sampling_variance"] += ", provisional"
     for name in runs.list_update_error():
         rounds, values = runs.read_curves([name])[row.run, name]
@@ -161,4 +168,26 @@ def tabulate_latest(store: Store, run: RecordedRun, charts: Collection[str], *, 
         remaining = timedelta(seconds=round(min(1e9, max(0, row.rounds - row.round) * seconds)))
         left = f", {remaining} left" if row.status == "running" else ""
         cells["speed"] = CellText(choose_digits(1 / seconds).format(1 / seconds), note=f"rounds/s{left}")
-    return Table("", ("", ""), tuple((get_display_name(name), cell) for name, cell in cells.items()))
+    titles = {name: runs.get_title(name) for name in latest if name.startswith(("test_", "sampling_variance"))}
+    return Table(
+        "", ("", ""), tuple((titles.get(name) or get_display_name(name), cell) for name, cell in cells.items())
+    )
+
+
+def read_late_variance(runs: RunSet, run: RecordedRun, half: tuple[int, int]) -> float:
+    """Return a run's mean variance in these rounds, without reading the earlier ones from the database."""
+    assert runs.store is not None
+    key = run.row.run, PROBED_VARIANCE if run.row.run in runs.probed else "sampling_variance"
+    curve = read_metric_curves(runs.store, {key: half[0] - 1}).get(key)
+    return nan if curve is None else average_between(scale_by_server_rate(run.row, curve), *half)
+
+
+def explain_ending(run: RecordedRun) -> list[str]:
+    """Say why a run did not complete, and which classes its model never predicts, as the terminal does."""
+    summary = run.row.summary if isinstance(run.row.summary, Mapping) else {}
+    notes = []
+    if reason := summary.get("reason"):
+        notes.append(f"{run.row.status.capitalize()}: {hide_passwords(str(reason))}")
+    if missed := list_never_predicted(summary):
+        notes.append(f"The model never predicts {name_classes(missed)}.")
+    return notes

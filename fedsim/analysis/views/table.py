@@ -88,24 +88,33 @@ def build_paired_table(
     shown: Collection[str],
     metric: Metric | str = "",
     seeds: int = 0,
+    *,
+    decides: bool = False,
 ) -> Table:
     """Tabulate each method's mean, with those of the columns seeds, difference, pairs, p and p (Holm) that are `shown`.
 
-    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0.
+    `names` are by label. A count of seeds is given out of `seeds`, unless that is 0. With `decides`, the only
+    intervals are the simultaneous ones of the decisions.
     """
     keys = [key for key in ("seeds", "difference", "pairs", "p", "p (Holm)") if key in shown]
     rows = []
     for label, mean in paired.intervals.items():
         cells = {"seeds": f"{mean.count}/{seeds}" if seeds else str(mean.count), "difference": "baseline"}
         if difference := paired.differences.get(label):
-            cells["difference"] = format_difference_with_interval(difference, metric)
+            interval = paired.decisions[label].shown_interval if decides else difference
+            cells["difference"] = format_difference_with_interval(interval, metric)
             cells["pairs"] = str(difference.count)
             cells["p"] = "<1e-16" if difference.p_value < 1e-16 else format_number(difference.p_value, ".2g")
             cells["p (Holm)"] = format_number(paired.p_holm[label], ".2g")
-        text = format_mean_with_interval(mean, metric)
+        text = (
+            str(replace(format_cell(mean, metric), spread="")) if decides else format_mean_with_interval(mean, metric)
+        )
         rows.append((names.get(label, label), text, *(cells.get(key, "") for key in keys)))
-    versus = name_difference(names.get(paired.baseline, paired.baseline), paired.level)
-    return Table(title, ("", MEAN_HEADING, *(versus if key == "difference" else key for key in keys)), tuple(rows))
+    versus = name_difference(
+        names.get(paired.baseline, paired.baseline), paired.simultaneous_level if decides else paired.level
+    )
+    header = ("", "mean" if decides else MEAN_HEADING, *(versus if key == "difference" else key for key in keys))
+    return Table(title, header, tuple(rows))
 
 
 def name_difference(baseline: str, level: float) -> str:

@@ -62,7 +62,11 @@ def _count_runs(one: Preparation) -> str:
 
 
 def build_trials_table(tuning: GridSearchResults, results: Results) -> Table:
-    """Return every trial's score, under the methods' names."""
+    """Return every trial's score, under the methods' names. It has no interval, because no decision uses one."""
     table = tuning.as_table()
     names = results.titles
-    return replace(table, rows=tuple((names.get(str(label), label), *cells) for label, *cells in table.rows))
+    rows = [
+        (names.get(str(label), label), *values, str(score).partition(" ± ")[0], remark)
+        for label, *values, score, remark in table.rows
+    ]
+    return replace(table, header=(*table.header[:-2], "mean", ""), rows=tuple(rows))

@@ -6,11 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 from fedsim.analysis.results.decisions import OBSTACLES, RELATIONS, Paired
 from fedsim.analysis.results.paired_statistics import ADVICE
-from fedsim.analysis.views.cells import format_difference_with_interval
+from fedsim.analysis.views.cells import format_interval
 from fedsim.metrics.metric import Metric
 
 
-def state_verdict(paired: Paired, names: Mapping[str, str], metric: Metric, *, with_intervals: bool = True) -> str:
+def state_verdict(
+    paired: Paired, names: Mapping[str, str], metric: Metric, *, with_intervals: bool = True, percent: bool = False
+) -> str:
     """Return the decisions against the baseline, or "" if it has no rival. `names` are by label."""
     decisions = paired.decisions
     baseline = names[paired.baseline]
@@ -21,7 +23,7 @@ def state_verdict(paired: Paired, names: Mapping[str, str], metric: Metric, *, w
             return f"No method can be called better or worse than {baseline}, because {reason}."
     found: dict[str, list[str]] = {}
     for label, decision in decisions.items():
-        amount = format_difference_with_interval(decision.interval, metric)
+        amount = format_interval(decision.interval, metric, percent, "+")
         if not with_intervals:
             amount = amount.partition(" ")[0]
         if "lost seed" in decision.limits:

@@ -38,9 +38,11 @@ export function destroyCharts() {
   for (const chart of charts) chart.destroy();
 }
 
-// A card with one chart. `make()` returns {traces, layout} and is called again when the data or the theme changes.
+// A card with one chart. `make()` returns {traces, layout}, and the {title, labels} of a picture. It is called again
+// when the data or the theme changes.
 export class Chart {
-  constructor({ title, control, className = "", log = null, file, rows, hasOutsideLegend = false }, make) {
+  constructor({ title, control, className = "", log = null, file, rows, onLog, hasOutsideLegend = false }, make) {
+    this.onLog = onLog;
     this.hasOutsideLegend = hasOutsideLegend;
     this.make = make;
     this.log = Boolean(log);
@@ -64,6 +66,7 @@ export class Chart {
   toggle(button) {
     this.log = !this.log;
     button.setAttribute("aria-pressed", String(this.log));
+    this.onLog?.(this.log);
     this.refresh();
   }
 
@@ -109,11 +112,22 @@ export class Chart {
   async download(file) {
     const Plotly = await plotly();
     const [width, height] = [Math.max(900, this.plot.clientWidth), Math.max(420, this.plot.clientHeight)];
-    // The page may hold the legend, but a picture needs its own.
-    const withLegend = () => ({ data: this.plot.data.map((trace) => ({ ...trace, showlegend: !trace.fill })), layout: { ...this.plot.layout, showlegend: true, legend: {} } });
-    await Plotly.downloadImage(this.hasOutsideLegend ? withLegend() : this.plot, { format: "png", scale: 2, width, height, filename: file });
+    // The page holds the title, the caption and perhaps the legend, but a picture needs its own.
+    const { title, labels } = this.make();
+    const caption = wrap(this.hint.textContent, width / 7);
+    const top = 48 + 16 * caption.length;
+    const layout = structuredClone(this.plot.layout);
+    layout.title = { text: escapeLabel(title), subtitle: { text: caption.map(escapeLabel).join("<br>"), font: { size: 12 } }, x: 0.02, xanchor: "left", y: 1 - 24 / (height + top), yanchor: "bottom" };
+    layout.margin = { l: 64, r: 20, t: top, b: 48 };
+    layout.legend = {};
+    for (const [name, text] of Object.entries(labels ?? {})) layout[`${name}axis`].title = { text: wrap(text, 60).map(escapeLabel).join("<br>") };
+    if (this.hasOutsideLegend) layout.showlegend = true;
+    const data = this.plot.data.map((trace) => (this.hasOutsideLegend ? { ...trace, showlegend: !trace.fill } : trace));
+    await Plotly.downloadImage({ data, layout }, { format: "png", scale: 2, width, height: height + top, filename: file });
   }
 }
+
+const wrap = (text, letters) => (text.match(new RegExp(`\\S.{0,${Math.floor(letters)}}(?=\\s|$)|\\S+`, "g")) ?? []);
 
 const LEGEND_ROW = 21;
 

@@ -17,9 +17,11 @@ export function showCompare(main, params) {
     return () => {};
   }
   const view = { run: ids, metric: params.getAll("metric"), x: params.get("x") ?? "round", band: Object.hasOwn(BANDS, params.get("band")) ? params.get("band") : "auto", seeds: params.get("seeds"), smooth: params.get("smooth"), target: params.get("target") };
+  Object.assign(view, { log: params.getAll("log"), linear: params.getAll("linear"), spread: params.get("spread"), rank: params.get("rank") });
   let metrics = [];
   let compared = []; // a response of /api/compare for each metric
-  const change = (changes) => { Object.assign(view, changes); page.load(); };
+  const remember = (changes) => history.replaceState(null, "", `#/compare?${buildQuery(Object.assign(view, changes))}`);
+  const change = (changes) => { remember(changes); page.load(); };
   const select = (name, onchange = (event) => change({ [name]: event.target.value })) => h("select", { id: `choose-${name}`, onchange });
   const field = (label, node) => h("label", { className: "field" }, label, node);
   const [axes, band] = [select("x"), select("band")];
@@ -30,11 +32,10 @@ export function showCompare(main, params) {
   const bar = h("div", { className: "bar menus" }, metricMenu(() => ({ metrics, shown: view.metric }), change), field("X axis", axes), smooth.node, field("Band", band), field("Baseline", baseline), target.field, h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
   const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
   const panels = h("div", { className: "panels compared" });
-  const rows = ({ runs, x, metric }) => [["group", "run", "seed", "round", x, metric], ...runs.flatMap((run) => run.round.map((r, k) => [run.group, run.id, run.seed, r, run.x[k], run.y[k]]))];
-  const draw = chartGrid(panels, "fedsim-compare", (value, k) => ({ className: "tall", hasOutsideLegend: true, log: value.log || params.get("log") === "1", rows: () => rows(compared[k]) }));
+  const draw = chartGrid(panels, "fedsim-compare", view, remember, (_, k) => ({ className: "tall", hasOutsideLegend: true, rows: () => listCurves(compared[k]) }));
   const differences = h("section", { className: "card table-card", "aria-label": "Differences" });
   const problem = h("div", {}, h("p", { className: "quiet" }, "Loading ..."));
-  const results = resultsTable();
+  const results = resultsTable(view, remember);
   const body = h("div", { hidden: true }, bar, target.node, chips, panels, results.node, differences);
   main.replaceChildren(h("h1", { className: "unseen" }, "Compare runs"), problem, body);
   const page = follow(read, show, (error) => problem.replaceChildren(errorNotice(error, page.load), h("p", {}, h("a", { href: "#/" }, "All runs"))));
@@ -47,8 +48,7 @@ export function showCompare(main, params) {
   }
 
   function show(content) {
-    Object.assign(view, { run: content.runs, metric: content.shown });
-    history.replaceState(null, "", `#/compare?${buildQuery(view)}`);
+    remember({ run: content.runs, metric: content.shown });
     selectedRuns.set(view.run, content.are_trials);
     ({ compared, metrics } = content);
     const [{ groups }] = compared;
@@ -70,6 +70,14 @@ export function showCompare(main, params) {
     differences.replaceChildren(h("h2", {}, "Paired differences"), ...compared.flatMap((one, k) => renderTable(one.differences, `differences${k || ""}`, `Paired differences in ${one.metric}`)));
     return content.is_running;
   }
+}
+
+// Each run's curve as rows of a table.
+function listCurves({ runs, groups, x, columns }) {
+  const titles = new Map(groups.map((group) => [group.label, group.title]));
+  const unlessRound = (cell) => (x === "round" ? [] : [cell]);
+  const rows = runs.flatMap((run) => run.round.map((round, k) => [titles.get(run.group), run.id, run.seed, round, ...unlessRound(run.x[k]), run.y[k]]));
+  return [["group", "run", "seed", "round", ...unlessRound(columns.x), columns.y], ...rows];
 }
 
 // A legend chip for one group: its line style, its number of runs, and a button to remove it.

@@ -54,3 +54,5 @@ export function progressBar(round, rounds) {
   bar.style.width = `${share}%`;
   return h("span", { className: "progress", role: "progressbar", "aria-valuemin": "0", "aria-valuemax": String(rounds), "aria-valuenow": String(round), "aria-label": "Completed rounds" }, bar);
 }
+
+export const tagChips = (tags) => Object.entries(tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag));

@@ -11,7 +11,7 @@ const PAGE = 50;
 const POLL_TIMEOUT_MS = 30000;
 const MAX_COMPARED_RUNS = 200; // the same limit as in api.py
 const TEXTS = ["text", "status", "sort", "offset", "y", "variance", "clients", "charts", "smooth", "trials"];
-const LISTS = ["where", "by", "column", "pick"];
+const LISTS = ["where", "by", "column", "pick", "log", "linear"];
 
 const storage = openStorage("sessionStorage");
 

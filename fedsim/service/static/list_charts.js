@@ -12,7 +12,7 @@ export function listCharts(view, change, onStyles) {
   const grid = h("div", { className: "panels overview" });
   const problem = h("div");
   const node = h("div", { hidden: true }, problem, grid);
-  const draw = chartGrid(grid, "fedsim", (value, k) => ({ title: SLOTS[k][1], control: selects[k], className: "", hasOutsideLegend: value.kind === "lines" }));
+  const draw = chartGrid(grid, "fedsim", view, change, (value, k) => ({ title: SLOTS[k][1], control: selects[k], className: "", hasOutsideLegend: value.kind === "lines" }));
 
   // Draw the selected rows of the page that `query` gave, or else its first rows.
   async function update(list, query) {

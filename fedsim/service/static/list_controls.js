@@ -10,7 +10,7 @@ const nameKey = (key) => (key === "strategy" ? "method" : key);
 export function listControls(view, change, smooth) {
   let list = { settings: [], metrics: [], columns: [] };
   let typing;
-  const search = h("input", { type: "search", placeholder: "Search runs", "aria-label": "Search runs", value: view.text, id: "filter", title: "By name, study, tag or id (/)" });
+  const search = h("input", { type: "search", placeholder: "Search runs", "aria-label": "Search runs", value: view.text, id: "filter", title: "By method, name, study, tag, id or “seed 3” (/)" });
   search.addEventListener("input", () => {
     clearTimeout(typing);
     typing = setTimeout(() => change({ text: search.value.trim() }), 200);

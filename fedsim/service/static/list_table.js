@@ -1,20 +1,23 @@
 // The list's table: one line per group of runs, which opens to show its seeds.
 import { lineSample } from "./charts.js";
 import { h } from "./dom.js";
-import { formatAge, formatInteger, statusBadge } from "./format.js";
+import { formatAge, formatInteger, statusBadge, tagChips } from "./format.js";
 
 const isMetric = (key) => key.startsWith("metric:");
+const nameColumn = ({ title, percent }) => title + (percent ? " (%)" : "");
 
 export function listTable(list, view, { styles, expanded, change }) {
   const picked = new Set(view.pick);
   const columns = list.columns.map((column) => ({ ...list.metrics.find(({ name }) => `metric:${name}` === column.key), ...column }));
+  const leading = [...columns, { key: "metric:" }].findIndex(({ key }) => isMetric(key)); // a seed's name spans these settings
 
   // The first click puts the best values on top, the second reverses the order, and the third restores it.
-  function heading({ key, title, better, percent }) {
+  function heading(column) {
+    const { key, better } = column;
     const orders = better === "higher" ? [`-${key}`, key, ""] : [key, `-${key}`, ""];
     const next = orders[(orders.indexOf(view.sort) + 1) % orders.length];
     const direction = view.sort === key ? "ascending" : view.sort === `-${key}` ? "descending" : null;
-    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, title + (percent ? " (%)" : ""));
+    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, nameColumn(column));
     return h("th", { scope: "col", className: isMetric(key) ? "num" : "", "aria-sort": direction }, button);
   }
 
@@ -38,13 +41,14 @@ export function listTable(list, view, { styles, expanded, change }) {
     const line = h("tr", { [isSingle ? "data-run" : "data-group"]: first, "data-chosen": ids.some((id) => picked.has(id)) },
       checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : row.label, `row ${first}`),
       h("td", { className: "sample" }, first in styles && lineSample(styles[first])),
-      h("td", { className: "name" }, name, Object.entries(row.tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag))),
-      columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length) : settingCell(row.cells[k], column.key))),
+      h("td", { className: "name" }, name, tagChips(row.tags), isOpen ? [] : tagChips(tagsOfSeeds(row))),
+      columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length, column) : settingCell(row.cells[k], column.key))),
       statusCell(row),
-      h("td", { className: "quiet" }, formatAge(row.updated)));
+      h("td", { className: "quiet age" }, formatAge(row.updated)));
     const members = (isOpen ? row.runs : []).map((run) => h("tr", { "data-run": run.id, className: "member" },
       checkbox([run.id], `${row.name}, seed ${run.seed}`, `run ${run.id}`), h("td"),
-      h("td", { className: "name", colspan: String(columns.length + 1) }, runLink(run.id, `seed ${run.seed}`), h("span", { className: "mono quiet" }, ` ${run.id}`)),
+      h("td", { className: "name", colspan: String(1 + leading) }, runLink(run.id, `seed ${run.seed}`), h("span", { className: "mono quiet" }, ` ${run.id}`), tagChips(run.tags)),
+      columns.slice(leading).map((column) => (isMetric(column.key) ? scoreCell(run.scores[column.key], column) : h("td"))),
       h("td", { colspan: "2" }, statusBadge(run.status, row.updated))));
     return [line, ...members];
   }
@@ -60,9 +64,20 @@ function settingCell(values, key) {
   return h("td", { className: key === "strategy" ? "setting method" : "setting", title: values.slice(0, 20).join(", ") }, values.length > 3 ? `${values.length} values` : values.join(", "));
 }
 
-function metricCell({ text: [mean, spread], count }, numRuns) {
-  if (!count) return h("td", { className: "metric num quiet", title: "not measured" }, "–");
-  return h("td", { className: "metric num" }, mean, [spread && `± ${spread}`, count < numRuns && `(${count} of ${numRuns})`].filter(Boolean).flatMap((text) => [" ", h("span", { className: "quiet" }, text)]));
+// The tags that only some runs of a row have, each with their seeds.
+function tagsOfSeeds({ runs, tags }) {
+  const own = new Set(runs.flatMap((run) => Object.keys(run.tags)).filter((tag) => !Object.hasOwn(tags, tag)));
+  const seeds = (tag) => runs.filter((run) => Object.hasOwn(run.tags, tag)).map((run) => run.seed);
+  return Object.fromEntries([...own].map((tag) => [`${tag}: ${seeds(tag).length > 3 ? `${seeds(tag).length} runs` : `seed ${seeds(tag).join(", ")}`}`, ""]));
+}
+
+function scoreCell(text, column, ...remarks) {
+  const cell = h("td", { className: "metric num", "data-title": nameColumn(column) }, text ?? "–", remarks.filter(Boolean).flatMap((remark) => [" ", h("span", { className: "quiet" }, remark)]));
+  return text ? cell : Object.assign(cell, { className: "metric num quiet", title: "not measured" });
+}
+
+function metricCell({ text: [mean, spread], count }, numRuns, column) {
+  return scoreCell(mean, column, spread && `± ${spread}`, count && count < numRuns && `(${count} of ${numRuns})`);
 }
 
 function statusCell(row) {

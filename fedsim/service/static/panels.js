@@ -1,5 +1,6 @@
 // Draw the charts that fedsim/analysis/render/dashboard.py sends. The service chooses what they show.
 import { Chart, band, color, cssVariable, escapeLabel, line } from "./charts.js";
+import { toggled } from "./controls.js";
 import { withCode } from "./dom.js";
 import { capitalize } from "./format.js";
 
@@ -7,7 +8,7 @@ const axis = (text, more) => ({ title: { text: escapeLabel(text), standoff: 4 },
 const colorbar = (tickformat) => ({ thickness: 10, outlinewidth: 0, tickformat });
 
 const KINDS = {
-  lines({ curves, x, percent, least, most, metrics, from_zero: isFromZero }, hasLegend) {
+  lines({ curves, x, y, percent, least, most, metrics, from_zero: isFromZero }, hasLegend) {
     const hovertemplate = `%{y:${percent ? ".1%" : ".3~g"}}`;
     const bands = curves.filter((c) => c.high.some((end) => end !== null)).map((c) => band(c.x, c.low, c.high, c.style, { legendgroup: c.name }));
     const lines = curves.map((c) => line(c.x, c.mean, c.name, c.style, { legendgroup: c.name, showlegend: hasLegend && curves.length > 1, hovertemplate }));
@@ -15,7 +16,7 @@ const KINDS = {
     // Plotly pads a constant curve by 1 on both sides. The margin keeps a line on the limit visible.
     const autorangeoptions = { clipmin: least === null ? undefined : least - 0.005, clipmax: most === null ? undefined : most + 0.005 };
     const yaxis = { tickformat: percent ? ".1~%" : "", rangemode: isFromZero ? "tozero" : "normal", autorangeoptions };
-    return { traces: [...bands, ...lines], layout: { hovermode: x === "round" && hasLegend ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
+    return { traces: [...bands, ...lines], labels: { y }, layout: { hovermode: x === "round" && hasLegend ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
   },
   scatter({ series, x, y, log_x: isLogX }) {
     const points = ({ texts, style }) => ({ mode: "markers+text", text: texts.map(escapeLabel), textposition: "top center", textfont: { size: 10, color: color(style) }, marker: { size: 10, color: color(style) }, cliponaxis: false, hovertemplate: "%{text}<br>%{y:,.4~r}, %{x:.3~g} MB" });
@@ -23,10 +24,10 @@ const KINDS = {
     const traces = series.map((one) => ({ x: one.x, y: one.y, name: escapeLabel(one.label), ...(one.marker ? points(one) : front) }));
     return { traces, layout: { xaxis: axis(x, { type: isLogX ? "log" : "linear" }), yaxis: axis(y, { exponentformat: "SI" }) } };
   },
-  bars({ labels, values, x }) {
+  bars({ title, labels, values, x }) {
     const [along, size] = x ? ["x", "y"] : ["y", "x"]; // Without an axis title, the labels are words, which need room.
     const trace = { type: "bar", orientation: x ? "v" : "h", [along]: labels.map(escapeLabel), [size]: values, marker: { color: color(0) }, texttemplate: "%{value:.3~g}", textangle: 0, insidetextfont: { color: cssVariable("--on-accent") }, hovertemplate: "%{label}: %{value:.3~g}<extra></extra>" };
-    return { traces: [trace], layout: { [`${along}axis`]: axis(x, { type: "category", autorange: Boolean(x) || "reversed" }) } };
+    return { traces: [trace], labels: { [size]: title }, layout: { [`${along}axis`]: axis(x, { type: "category", autorange: Boolean(x) || "reversed" }) } };
   },
   heat({ rounds, clients, values, most }) {
     const colorscale = [[0, cssVariable("--heat-low")], [1, cssVariable("--heat-high")]];
@@ -48,21 +49,30 @@ const KINDS = {
   },
 };
 
-function listRows({ x, curves, metrics, labels, values }) {
+function listRows({ x, curves, metrics, labels, values, averaged }) {
+  const name = (text) => (averaged ? `${text} (${averaged})` : text);
   if (labels) return [[x || "name", "value"], ...labels.map((label, k) => [label, values[k]])];
-  if (metrics) return [["metric", x, "value"], ...curves.flatMap((c, index) => c.x.map((at, k) => [metrics[index], at, c.mean[k]]))];
-  return [["group", x, "mean", "low", "high"], ...curves.flatMap((c) => c.x.map((at, k) => [c.name, at, c.mean[k], c.low[k], c.high[k]]))];
+  if (metrics) return [["metric", x, name("value")], ...curves.flatMap((c, index) => c.x.map((at, k) => [metrics[index], at, c.mean[k]]))];
+  return [["group", x, name("mean"), "low", "high"], ...curves.flatMap((c) => c.x.map((at, k) => [c.name, at, c.mean[k], c.low[k], c.high[k]]))];
 }
 
 // Return a function that shows a list of charts in `container`. A chart that stays keeps its card, zoom and axis.
-// `customize(value, index)` returns further options of its card.
-export function chartGrid(container, prefix, customize = () => ({})) {
+// `customize(value, index)` returns further options of its card. The page's `view` lists under `log` and `linear` the
+// charts whose axis was switched, and `change` stores them. `log=1` stands for all charts.
+export function chartGrid(container, prefix, view, change, customize = () => ({})) {
   let cards = new Map();
+  function chooseScale({ log, metric, title }) {
+    if (log === undefined) return {};
+    const key = metric ?? title;
+    const onLog = (isLog) => change({ log: toggled(view.log, key, isLog), linear: toggled(view.linear, key, !isLog) });
+    return { log: !view.linear.includes(key) && (log || view.log.includes(key) || view.log.includes("1")), onLog };
+  }
   function create(value, index) {
     const file = `${prefix}-${value.title.toLowerCase().replace(/[^a-z0-9]+/g, "-")}`;
     const rows = (value.curves || value.labels) && (() => listRows(card.value));
     const className = { heat: "full", graph: "full tall" }[value.kind];
-    const card = new Chart({ title: capitalize(value.title), log: value.log, file, rows, className, ...customize(value, index) }, () => KINDS[value.kind](card.value, !card.hasOutsideLegend));
+    const make = () => ({ title: capitalize(card.value.title), ...KINDS[value.kind](card.value, !card.hasOutsideLegend) });
+    const card = new Chart({ title: capitalize(value.title), ...chooseScale(value), file, rows, className, ...customize(value, index) }, make);
     return card;
   }
   return (values) => {

@@ -5,12 +5,14 @@ const SPREADS = { sd: "standard deviation", ci: "95% confidence interval", none:
 const EXPORTS = [["LaTeX", "latex", "tex", "application/x-tex"], ["Markdown", "markdown", "md", "text/markdown"], ["CSV", "csv", "csv", "text/csv"]];
 
 // Return the table's card, and a function that loads the table for {run, metric}. The first run is of the baseline.
-export function resultsTable() {
+// The page's `view` holds the choices `spread` and `rank`, and `remember` stores them.
+export function resultsTable(view, remember) {
   let query = null;
   let table = null;
   let latestRequest = 0;
-  const spread = h("select", { id: "choose-spread", onchange: () => load(query) }, Object.entries(SPREADS).map(([value, text]) => h("option", { value }, text)));
-  const rank = h("input", { type: "checkbox", id: "choose-rank", onchange: () => load(query) });
+  const onchange = () => { remember({ spread: spread.value, rank: rank.checked ? "1" : null }); load(query); };
+  const spread = h("select", { id: "choose-spread", onchange }, Object.entries(SPREADS).map(([value, text]) => h("option", { value, selected: value === view.spread }, text)));
+  const rank = h("input", { type: "checkbox", id: "choose-rank", checked: view.rank === "1", onchange });
   const buttons = EXPORTS.map(([name, key, suffix, type]) => h("button", { type: "button", disabled: true, title: `Download the table as ${name}`, onclick: () => downloadFile(`table.${suffix}`, table[key], type) }, name));
   const body = h("div");
   const bar = h("header", { className: "bar" }, h("h2", {}, "Results"), h("span", { className: "spacer" }), h("label", { className: "field" }, "Spread", spread), h("label", { className: "switch" }, rank, "Mean rank"), buttons);
@@ -38,8 +40,10 @@ export function renderTable({ header, row_titles: titles, rows, notes, tuning },
   const heads = header.map((spans, depth) => h("tr", {},
     titles.map((title) => (depth === header.length - 1 ? h("th", { scope: "col" }, title) : h("td"))),
     spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, text))));
-  const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, name)), cells.map(cell)));
-  const table = h("table", { id }, h("thead", {}, heads), h("tbody", {}, lines));
+  const levels = header.map((spans) => spans.flatMap(({ text, span }) => Array(span).fill(text)));
+  const headings = levels[0]?.map((_, k) => levels.map((level) => level[k]).filter(Boolean).join(", "));
+  const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, name)), cells.map((one, k) => cell(one, headings[k]))));
+  const table = h("table", { id, className: "stacked" }, h("thead", {}, heads), h("tbody", {}, lines));
   return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table), h("p", { className: "quiet" }, withCode(notes.join(" "))), ...(tuning ? renderTuning(tuning) : [])];
 }
 
@@ -59,7 +63,7 @@ function renderTuning({ title, methods, stored, commands }) {
   return [h("div", { id: "tuning" }, h("h3", {}, title), methods.map(method), hints)];
 }
 
-function cell({ mean, spread, mark, note, bold }) {
+function cell({ mean, spread, mark, note, bold }, heading) {
   const remark = note && h("span", { className: "quiet" }, mean ? ` (${note})` : note);
-  return h("td", { className: "num" }, bold ? h("b", {}, mean) : mean, spread && ` ± ${spread}`, mark, remark);
+  return h("td", { className: "num", "data-title": heading }, h("span", {}, bold ? h("b", {}, mean) : mean, spread && ` ± ${spread}`, mark, remark));
 }

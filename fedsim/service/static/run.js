@@ -1,26 +1,26 @@
 // The page of one run.
 import { metricMenu, smoothing } from "./controls.js";
 import { announce, buildQuery, errorNotice, fetchJson, follow, h, offer, withCode } from "./dom.js";
-import { capitalize, formatDateTime, formatInteger, progressBar, statusBadge } from "./format.js";
+import { capitalize, formatDateTime, formatInteger, progressBar, statusBadge, tagChips } from "./format.js";
 import { chartGrid } from "./panels.js";
 
 export function showRun(main, id, params) {
   const address = `api/runs/${encodeURIComponent(id)}`;
-  const view = { metric: params.getAll("metric"), x: params.get("x"), smooth: params.get("smooth") };
+  const view = { metric: params.getAll("metric"), x: params.get("x"), smooth: params.get("smooth"), log: params.getAll("log"), linear: params.getAll("linear") };
   const smooth = smoothing(view, change);
   const [head, problem, details] = [h("div", {}, h("p", { className: "quiet" }, "Loading ...")), h("div"), h("div")];
   const axes = h("select", { onchange: () => change({ x: axes.value }) });
   const controls = h("div", { className: "bar menus", hidden: true }, metricMenu(() => shown, change), h("label", { className: "field" }, "X axis", axes), smooth.node);
   const panels = h("div", { className: "panels" });
   const notices = h("details", { className: "card", hidden: true });
-  const draw = chartGrid(panels, id);
+  const draw = chartGrid(panels, id, view, change);
   let shown = {};
   main.replaceChildren(head, problem, notices, controls, panels, details);
   const page = follow(read, show, (error) => {
     if (!shown.run) head.replaceChildren(h("p", {}, h("a", { href: "#/" }, "All runs")));
     problem.replaceChildren(errorNotice(error.status === 404 ? new Error("There is no such run in this store.") : error));
   });
-  const resumed = setInterval(() => shown.run && shown.run.status !== "running" && page.load(), 15000);
+  const resumed = setInterval(() => shown.run && shown.run.status !== "running" && page.load(), 5000);
   return () => { page.close(); clearInterval(resumed); };
 
   function change(changes) {
@@ -30,7 +30,7 @@ export function showRun(main, id, params) {
 
   async function read() {
     const { content: run } = await fetchJson(address);
-    const key = JSON.stringify([run.status, run.round, run.updated, view]);
+    const key = JSON.stringify([run.status, run.round, run.updated, run.tags, view]);
     if (key === shown.key) return shown;
     const [charts, messages] = await Promise.all([fetchJson(`${address}/charts?${buildQuery(view)}`), fetchJson(`${address}/notices?limit=200`)]);
     return { key, run, ...charts.content, messages: messages.content };
@@ -42,8 +42,9 @@ export function showRun(main, id, params) {
     head.querySelector(".state")?.replaceWith(statusBadge(run.status, run.updated)); // a silent run becomes stale
     if (content === shown) return run.status === "running";
     document.title = `${content.title} · fedsim`;
-    const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge(run.status, run.updated), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
-    head.replaceChildren(title, runMetadata(run, content.method), tiles(run, content.latest), ...content.limits.map((text) => h("p", { className: "notice" }, text)));
+    const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge(run.status, run.updated), tagChips(run.tags), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
+    const ending = content.ending.map((text) => h("p", { className: `notice ending ${run.status}` }, withCode(text)));
+    head.replaceChildren(title, runMetadata(run, content.method), ...ending, tiles(run, content.latest), ...content.limits.map((text) => h("p", { className: "notice" }, text)));
     controls.hidden = false;
     offer(axes, Object.entries(content.axes), view.x ?? "round");
     smooth.update(content.windows);

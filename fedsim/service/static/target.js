@@ -8,7 +8,7 @@ export function targetCosts(view, change) {
   let latestRequest = 0;
   const input = h("input", { type: "search", id: "choose-target", size: 18, maxLength: 200, placeholder: "test_accuracy=0.9", value: view.target, onchange: () => change({ target: input.value || null }) });
   const panels = h("div", { className: "panels compared" });
-  const draw = chartGrid(panels, "fedsim-target", () => ({ className: "tall" }));
+  const draw = chartGrid(panels, "fedsim-target", view, change, () => ({ className: "tall" }));
   const table = h("div");
   const node = h("div", { id: "target", hidden: true }, panels, table);
 

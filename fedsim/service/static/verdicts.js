@@ -21,7 +21,7 @@ export function listVerdicts() {
 }
 
 function study({ study: name, basis, settings, notes }, index) {
-  const lines = settings.map(({ setting, verdict }) => h("p", {}, setting && h("b", {}, `${setting}: `), withCode(verdict)));
+  const lines = settings.map(({ setting, verdict, leader }) => h("p", {}, setting && h("b", {}, `${setting}: `), withCode(`${verdict} ${leader}`)));
   const more = lines.splice(MAX_OPEN_SETTINGS);
   return h("details", { open: index === 0 },
     h("summary", { "data-key": `verdict ${name}` }, `Verdict of ${name}`),
