@@ -22,7 +22,7 @@ from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.variance import average_between, describe_second_half, find_second_half
+from fedsim.analysis.results.variance import average_between, describe_second_half
 from fedsim.analysis.results.vectors import read_cluster_assignments
 from fedsim.analysis.views import classes
 from fedsim.analysis.views.budgets import list_budget_tables
@@ -35,6 +35,7 @@ from fedsim.analysis.views.tuning import build_choices_table
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.passwords import hide_passwords
+from fedsim.metrics.sampling_summary import find_second_half
 from fedsim.store.database import RunRow, Store
 
 TWO_PANEL_WIDTH = 10.8

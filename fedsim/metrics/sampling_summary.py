@@ -6,6 +6,7 @@
     independent_rounds        true if a user's process showed no link between consecutive cohorts
     mean, rounds              the mean of the estimates, and the first and the last round that has one
     scaled_mean               the mean of the estimates times the square of the server's rate
+    second_half               `rounds` and `scaled_mean` of the second half, which is what views show
     server_lr, server_schedule, server_optimizer      how the server applies the update
 
 Summaries that were sent to a service can have any form.
@@ -13,7 +14,7 @@ Summaries that were sent to a service can have any form.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -46,8 +47,20 @@ def summarize_estimates(
     rounds = np.array([*values])
     estimates = np.array([*values.values()])
     with np.errstate(over="ignore", invalid="ignore"):
-        scaled = float((estimates * compute_squared_rates(section, rounds)).mean())
-        return section | {"mean": float(estimates.mean()), "scaled_mean": scaled, "rounds": [min(values), max(values)]}
+        scaled = estimates * compute_squared_rates(section, rounds)
+        section |= {"mean": float(estimates.mean()), "scaled_mean": float(scaled.mean())}
+        first, last = find_second_half([max(values)])
+        section["second_half"] = {"rounds": [first, last], "scaled_mean": float(scaled[rounds >= first].mean())}
+    return section | {"rounds": [min(values), max(values)]}
+
+
+def find_second_half(lengths: Iterable[int]) -> tuple[int, int]:
+    """Return the first and the last round of the second half of the rounds that runs of these lengths share.
+
+    A view's one number for the variance is the mean over those rounds, where a slow start no longer lowers it.
+    """
+    last = min(lengths, default=0)
+    return last // 2 + 1, last
 
 
 def compute_squared_rates(server: Mapping[str, Any], rounds: Ids) -> Vector:

@@ -39,7 +39,7 @@ def test_tables_show_means_paired_differences_and_rounds_to_target(
     assert lines[0].startswith("seed 3  fedavg  completed  test loss ")
     assert len([line for line in lines if line.startswith("seed ")]) == 9
     table = lines.index("test loss (last round; lower is better)")
-    assert " ".join(lines[table + 1].split()) == "mean ± 95 % CI difference to FedAvg p p (Holm)"
+    assert " ".join(lines[table + 1].split()) == "mean difference to FedAvg (simultaneous) p p (Holm)"
     assert lines[table + 2].split()[0] == "FedAvg"
     assert lines[table + 2].endswith("baseline")
     assert lines[table + 3].startswith("  FedStale (β = 0.3)")

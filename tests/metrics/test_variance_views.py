@@ -63,7 +63,7 @@ def test_a_comparison_scales_by_each_rounds_squared_server_rate(comparison):
     assert comparison.curves(NAME)["faster"].mean[-1] == pytest.approx(scaled[:, 2:].mean())
     table = find_table(comparison, "sampling variance")
     assert "server rate²" in table.title
-    assert "rounds 1 to 12" in table.title
+    assert "rounds 7 to 12" in table.title
     on_rates, *others = table.notes
     assert "not ranked" in on_rates
     assert [note.partition(":")[0] for note in others] == ["robust"]
@@ -138,7 +138,8 @@ def test_the_terminal_and_prometheus_have_it(comparison, store):
     summary = list_runs(comparison, "plain")[0].summary
     lines = format_run_result(None, RunEnded(run="r", status="completed", summary=summary), latest={NAME: 7.0})
     (line,) = (line for line in lines if "sampling variance" in line)
-    assert line.endswith(f"{summary[NAME]['mean']:.3g}, mean over rounds 1 to 12")
+    late = np.mean(read_rounds_csv(list_runs(comparison, "plain")[0].folder)[NAME][6:])
+    assert line.endswith(f"{late:.3g}, mean over rounds 7 to 12")
     assert b"fedsim_sampling_variance{" in format_prometheus_text(store)
 
 

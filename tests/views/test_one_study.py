@@ -91,7 +91,7 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
     assert page.locator(".legend button").all_inner_texts() == answer.locator("tbody th").all_inner_texts() == NAMES
     assert [text[:5] for text in answer.locator("th + td").all_inner_texts()] == [f"{mean:.3f}" for mean in means]
     assert read_strokes(page.locator(".plot").first.locator("polyline")) == colors
-    assert all(spread in page.inner_text("main") for spread in ("95 % CI", "band: 95% confidence interval"))
+    assert all(spread in page.inner_text("main") for spread in ("simultaneous 95 %", "band: range"))
 
     with Store(out.parent / "fedsim.db") as store, listening(store) as address:
         page.goto(address)

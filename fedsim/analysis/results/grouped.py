@@ -32,7 +32,6 @@ from fedsim.analysis.results.variance import (
     average_recent_rounds,
     describe_rounds,
     describe_second_half,
-    find_second_half,
     is_estimate,
 )
 from fedsim.analysis.results.vectors import read_client_scores, read_folder_client_scores
@@ -41,6 +40,7 @@ from fedsim.metrics.client_scores import ClientScores
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
+from fedsim.metrics.sampling_summary import find_second_half
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.store.queries import Series

@@ -84,15 +84,6 @@ def average_recent_rounds(curve: Series) -> Series:
     return rounds, totals / counts
 
 
-def find_second_half(lengths: Iterable[int]) -> tuple[int, int]:
-    """Return the first and the last round of the second half of the rounds that runs of these lengths share.
-
-    A view's one number for the variance is the mean over those rounds, where a slow start no longer lowers it.
-    """
-    last = min(lengths, default=0)
-    return last // 2 + 1, last
-
-
 def average_between(curve: Series, first: int, last: int) -> float:
     """Return the mean of a curve from one round to another, or NaN if it has no value there."""
     rounds, values = curve

@@ -22,7 +22,6 @@ from fedsim.analysis.results.variance import (
     WINDOW,
     average_between,
     describe_second_half,
-    find_second_half,
     is_estimate,
     scale_by_server_rate,
 )
@@ -38,6 +37,7 @@ from fedsim.metrics.class_scores import list_never_predicted, name_classes
 from fedsim.metrics.doubts import get_probed_rule
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.registry import get_display_name
+from fedsim.metrics.sampling_summary import find_second_half
 from fedsim.metrics.tenths import AXIS, SUFFIX, is_tenth
 from fedsim.store.database import Store
 from fedsim.store.queries import read_latest_metric_values, read_metric_curves

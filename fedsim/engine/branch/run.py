@@ -36,6 +36,7 @@ from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
 from fedsim.metrics import new_run_id
 from fedsim.metrics.events import Event
+from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.simulator import pack_cohort_bits
 from fedsim.run_folder.copies import copy_metadata, copy_rounds
@@ -73,6 +74,11 @@ def execute_branch(
         note(line)
     with _blaming_parent(parent):
         scenario, changes = _change_scenario(parent, overrides, note)
+    store = scenario.metrics.store
+    if store == parent.run.scenario.metrics.store and store and os.path.isabs(store):
+        # The parent may have been copied or moved, along with its database.
+        metrics = replace(scenario.metrics, store=resolve_run_database_address(parent.folder, store))
+        scenario = replace(scenario, metrics=metrics)
     _check_destinations(parent, scenario, out, overwrite=overwrite)
     before = parent.build_experiment(scenario.engine)
     require_same_reading(parent.run.metadata, before)

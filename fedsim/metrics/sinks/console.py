@@ -332,13 +332,16 @@ def _format_final(name: str, value: float, summary: Summary) -> str:
 
 def _describe_variance(section: Mapping[str, Any], latest: Mapping[str, float]) -> dict[str, str]:
     title = BUILT_IN[SAMPLING_VARIANCE].display_name
-    if "consensus_distance" in latest:
+    # A resumed run that gets its earlier summary back may have no mean of the second half.
+    if "consensus_distance" in latest or not section.keys() & {"missing", "second_half"}:
         return {}
     if "missing" in section:
         rows = {title: f"{NOT_MEASURED}: {section['missing']}"}
     else:
-        first, last = section["rounds"]
-        rows = {title: f"{float(section['mean']):.3g}, mean over rounds {first} to {last}"}
+        first, last = section["second_half"]["rounds"]
+        if section["server_lr"] != 1 or "server_schedule" in section:
+            title += " × server rate²"
+        rows = {title: f"{float(section['second_half']['scaled_mean']):.3g}, mean over rounds {first} to {last}"}
         if "unreliable" in section:
             rows[title] += f", unreliable: {section['unreliable']}"
     return rows
