@@ -42,7 +42,7 @@ REFUSED = {
 }
 """The runs whose data read differently today, with the last release that is affected and what has changed."""
 
-CORRECTED = {}
+CORRECTED = {"fednova": "0.2", "invited": "0.7"}
 """The runs that continue to another model than their release's, with the last release that is affected."""
 
 ROUNDED = set()
@@ -150,6 +150,9 @@ def assert_has_all_values(frame, folder):
 
 def check_views(entry, service):
     url, database = service
+    # A study that was interrupted while it was tuned has only trials.
+    if Path(entry, "tuning").exists() and not any(Path(entry).glob("*/.run.json")):
+        entry = f"{entry}/tuning"
     assert str(fedsim.table(entry))
     assert main(["sync", entry, "--service", url]) == 0
     runs = [fedsim.open_run(path.parent) for path in (*Path(entry).glob(".run.json"), *Path(entry).glob("*/.run.json"))]

@@ -19,11 +19,12 @@ import fnmatch
 import json
 import os
 import shutil
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import TYPE_CHECKING, Any
 from zipfile import BadZipFile
 
@@ -84,7 +85,6 @@ class VerifiedCheckpoint:
     location: Path | RemoteCheckpointFolder
     manifest: Manifest
     arrays: Mapping[str, npt.NDArray[Any]] | None = None
-    _copy: TemporaryDirectory[str] | None = None
 
     @property
     def round(self) -> int:
@@ -111,15 +111,18 @@ class VerifiedCheckpoint:
         names = migrations.list_gossip_node_files(self.manifest.files)
         if not names:
             return self
-        copy = TemporaryDirectory(prefix="fedsim-")
-        folder = Path(copy.name)
+        folder = Path(mkdtemp(prefix="fedsim-"))
+        files: dict[str, tuple[str, int]] = {}
+        copy = VerifiedCheckpoint(folder, replace(self.manifest, files=files))
+        weakref.finalize(copy, shutil.rmtree, folder, ignore_errors=True)
         if isinstance(self.location, Path):
             shutil.copytree(self.location, folder, dirs_exist_ok=True)
         else:
             self.location.download(folder)
         (folder / MANIFEST_FILE).unlink()
         migrations.convert_gossip_nodes(folder, names, layout, self.round)
-        return VerifiedCheckpoint(folder, replace(self.manifest, files=hash_files(folder)), _copy=copy)
+        files.update(hash_files(folder))
+        return copy
 
     def load_state(self, template: Any, population: Population, modules: Sequence[str] = ()) -> Any:
         """Load a run's training state from the checkpoint.
