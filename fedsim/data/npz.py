@@ -77,11 +77,12 @@ class Npz(DatasetConfig):
     the model as it is, and `normalise` scales each sensor."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
-    be stored in order. By default they are drawn at random, with a warning if examples overlap. `random` confirms that.
+    be stored in order. It is the default if the examples are overlapping windows, and `random` is otherwise.
     To detect overlap, fedsim looks for equal values in the first examples. It misses windows that were scaled or
     transformed one by one, and overlaps of less than a fifth of a window."""
-    gap: Annotated[int, Ge(0)] = field(default=0, metadata=ADDED_LATER)
-    """With `split_by: time`, the number of examples that are left out before each held-out part."""
+    gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
+    length of their overlap, or 0."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for conflicting options of an .npz dataset."""
@@ -195,7 +196,7 @@ class Npz(DatasetConfig):
             divisor=self.divide_by,
             seed=seed,
             allow_token_ids=self.normalise is None and self.layout not in SERIES_LAYOUTS,
-            time_gap=self.gap if self.split_by == "time" else None,
+            time_gap=(self.gap or 0) if self.split_by == "time" else None,
             is_series=self.layout in SERIES_LAYOUTS,
         )
         return normalize_data(

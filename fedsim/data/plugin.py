@@ -7,6 +7,7 @@ options by name, and any of the arguments `seed`, `folder`, `clients` and `test_
 from __future__ import annotations
 
 import inspect
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
@@ -55,6 +56,8 @@ from fedsim.plugins.extension_point import (
 )
 from fedsim.plugins.reference import PluginRef
 
+log = logging.getLogger(__name__)
+
 DATASET_ARGUMENTS = ("seed", "folder", "clients", "test_fraction")
 """The arguments that fedsim can pass to a custom dataset."""
 CLIENT_DATA_ATTRIBUTES = ("num_examples", "input_shape", "num_classes", "test", "rows", "label_counts")
@@ -96,17 +99,18 @@ class CustomData(DatasetConfig, ABC):
     label: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The target column of a DataFrame or Hugging Face dataset. The default is `label`, `labels` or `y`."""
     features: Annotated[tuple[str, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
-    """The feature columns of a DataFrame or Hugging Face dataset. The default is all other numeric columns."""
+    """The feature columns of a DataFrame or Hugging Face dataset. The default is all other numeric columns, except
+    for row IDs and the other columns of a one-hot label."""
     client: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column of client IDs. Each distinct value is one client, in sorted order."""
     lazy: bool = field(default=False, metadata=ADDED_LATER)
     """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
-    be stored in order. By default they are drawn at random, with a warning if examples overlap. `random` confirms that.
-    """
-    gap: Annotated[int, Ge(0)] = field(default=0, metadata=ADDED_LATER)
-    """With `split_by: time`, the number of examples that are left out before each held-out part."""
+    be stored in order. It is the default if the examples are overlapping windows, and `random` is otherwise."""
+    gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
+    length of their overlap, or 0."""
 
     @abstractmethod
     def call_user_code(self, seed: int, folder: str) -> Any:
@@ -159,6 +163,8 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
                 _partition_dict_inputs(config, source, returned, client_column, seed), input_fields=input_fields
             )
         examples = convert_custom_dataset_to_arrays(returned, columns, client_column or CLIENT_ID_ARRAY)
+        if examples.feature_names and config.features is None and "features" not in _get_plugin_option_names(config):
+            examples = _leave_out_revealing_columns(examples, columns.label)
         layout = get_builtin_data_option(config, "layout")
         examples = replace(examples, arrays=convert_to_channels_first(examples.arrays, layout))
         partitioned = _partition_examples(config, source, examples, seed, is_series=layout in SERIES_LAYOUTS)
@@ -170,6 +176,31 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
         if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
+
+
+def _leave_out_revealing_columns(examples: DatasetArrays, label: str | None) -> DatasetArrays:
+    """Treat a frame's row IDs and the other columns of its label as those of a table."""
+    from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_row_id
+    from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn
+
+    x = examples.arrays["x"]
+    y = examples.arrays["y"]
+    if x.shape[1:] != (len(examples.feature_names),) or x.dtype.kind != "f":
+        return examples
+    features = list(map(FeatureColumn, examples.feature_names, x.T))
+    reasons = {one.name: ROW_ID for one in features if is_row_id(one.name, one.values)}
+    if y.ndim == 1 and y.dtype.kind in "fiub":
+        target = LabelColumn("", y.astype(np.float64))
+        reasons |= find_label_columns(target, [label or ""], features, ())
+    if not reasons:
+        return examples
+    kept = [index for index, one in enumerate(features) if one.name not in reasons]
+    if not kept:
+        raise ScenarioError(f"data.features: no feature remains: {describe_left_out(reasons)}")
+    log.warning("data.features: note: %s", describe_left_out(reasons))
+    inputs = {name: examples.arrays[name].take(kept, axis=1) for name in ("x", "x_test") if name in examples.arrays}
+    names = tuple(features[index].name for index in kept)
+    return replace(examples, arrays={**examples.arrays, **inputs}, feature_names=names)
 
 
 def _partition_dict_inputs(
@@ -244,6 +275,8 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
     for option in fields(CustomData):
         used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_plugin_option_names(config))
+        # A stored scenario has these values, which ask for nothing.
+        used |= (option.name, getattr(config, option.name)) in (("split_by", "random"), ("gap", 0))
         if not used and not is_loading_saved_scenario() and getattr(config, option.name) != option.default:
             text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{option.name}: {text}")
@@ -331,7 +364,7 @@ class _CustomDataWithKwargs(CustomData):
     lazy: bool = field(default=False, metadata={"internal": True})
     test_split_seed: SplitSeed = field(default=None, metadata={"internal": True})
     split_by: SplitBy = field(default=None, metadata={"internal": True})
-    gap: int = field(default=0, metadata={"internal": True})
+    gap: int | None = field(default=None, metadata={"internal": True})
     fedsim_test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
     """Takes the place of `test_split_seed`, which goes to the function."""
 

@@ -24,6 +24,10 @@ log = logging.getLogger(__name__)
 SplitBy = Literal["random", "time"] | None
 
 
+class LeakError(ScenarioError):
+    """A run would be scored on what its model has seen."""
+
+
 @dataclass(frozen=True)
 class TimeSplit:
     """The number of unused examples before a held-out part, and each example's recording unless that is its client."""
@@ -66,7 +70,7 @@ class TimeSplit:
         return is_train, from_end <= sizes[recordings]
 
 
-def find_split_problems(split_by: SplitBy, gap: int, partition: Partition) -> Iterator[tuple[str, str]]:
+def find_split_problems(split_by: SplitBy, gap: int | None, partition: Partition) -> Iterator[tuple[str, str]]:
     """Yield (key under `data`, error message) for settings that contradict each other."""
     if gap and split_by != "time":
         yield "gap", "applies only to a split by time; set `split_by: time`, or remove this key"

@@ -17,10 +17,7 @@ from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import plugin as data_plugin
-from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
 from fedsim.data.regrouping import pool_examples, share_test_set
-from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as model_plugin
 from fedsim.participation import AnyParticipation, Participation
@@ -34,7 +31,6 @@ from fedsim.privacy.config import AnyPrivacy, ClientSidePrivacy, Privacy
 from fedsim.scenario.card import Card
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch
 from fedsim.scenario.checks.strategy.gossip import fit_to_codec
-from fedsim.scenario.data_use import reading_data_for
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.history import History
 from fedsim.scenario.section_types import DataSection, ModelSection
@@ -53,6 +49,7 @@ from fedsim.scenario.sections import (
     RayEngine,
     watch_score,
 )
+from fedsim.scenario.splits import load_split_data
 from fedsim.scenario.tuning import Tuning
 from fedsim.scenario.yaml_tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
@@ -254,6 +251,11 @@ class Scenario:
     It keeps a branch apart from ordinary runs. See [the guide](how-to/branch-a-run.md).
     """
 
+    data_seed: Annotated[int, Ge(0), Le(2**63 - 1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The seed that draws the data's splits, their partition and the held-out clients, instead of `seed`. A tuned study
+    sets it if clients are scored on their own examples, and a warm start takes it from its source.
+    """
+
     def __post_init__(self) -> None:
         """Fix the groups' order, and the defaults that depend on another section."""
         if self.uplink is not None:
@@ -267,6 +269,11 @@ class Scenario:
         privacy = self.privacy
         if isinstance(privacy, ClientSidePrivacy) and privacy.noise == "auto" and privacy.planned_rounds is None:
             object.__setattr__(self, "privacy", replace(privacy, planned_rounds=self.rounds))
+
+    @property
+    def effective_data_seed(self) -> int:
+        """`data_seed`, or else `seed`."""
+        return self.seed if self.data_seed is None else self.data_seed
 
     @property
     def effective_participation(self) -> Participation:
@@ -323,24 +330,7 @@ class Scenario:
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
-        loaded: ClientData
-        validation = self.validation
-        with reading_data_for(self.task, self.evaluate.held_out, self.seed):
-            if isinstance(self.data, Table):
-                from fedsim.data.reading.table_loading import load_table
-                from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
-
-                if validation is not None and (splits_by_time(self.data) or has_pooled_split(self.data)):
-                    loaded = load_table(self.data, self.seed, self.folder, self.loss_target_kind, validation)
-                    validation = None
-                else:
-                    loaded = self.data.load(self.seed, self.folder, self.loss_target_kind)
-            else:
-                loaded = self.data.load(self.seed, self.folder)
-        if isinstance(loaded, Partitioned):
-            loaded.check_shift()
-        if validation is not None:
-            loaded = replace_test_set_with_validation_set(loaded, validation, self.seed)
+        loaded = load_split_data(self)
         if self.pooled:
             loaded = pool_examples(loaded)
         return share_test_set(loaded) if self.evaluate.shared_test else loaded

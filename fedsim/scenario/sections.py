@@ -44,7 +44,7 @@ class EvaluationConfig:
     clients: Count | Literal["all"] | None = field(default=None, metadata=ADDED_LATER)
     """Also evaluate the global model separately for each client: for `all` clients, or for a fixed random sample of
     this size. A client is scored on its test split (`data.test_per_client`), or else on its part of the test set. If no
-    test example belongs to a client, the training examples are used, with a warning.
+    test example belongs to a client, `data.test_per_client` becomes 0.2.
     The task's first metric is reported as client_<metric>_mean, _sd, _q10, _q50, _q90 and _worst_decile. It is also
     reported by decile of the participation probability, from _p1 (least available) to _p10."""
     client_weights: Literal["uniform", "examples"] = field(default="uniform", metadata=ADDED_LATER)
@@ -72,6 +72,9 @@ class EvaluationConfig:
     """The fraction of the clients, drawn at random, that never train. They are removed from every cohort, and the
     strategy sees a population without them. Their metrics are reported separately, as client_<metric>_held_out and
     personal_<metric>_held_out."""
+    on_training_examples: bool = field(default=False, metadata=ADDED_LATER)
+    """Accept scores on examples that the model has trained on. Clients without test examples are then scored on their
+    training examples, and a warm start draws its own split. Tables mark such scores."""
     update_variance: bool = field(default=True, metadata=ADDED_LATER)
     """Report the metrics `sampling_variance` and `update_variance` in every round. Each can need one more float64 sum
     of the model's size from every node. `false` saves their memory and time."""

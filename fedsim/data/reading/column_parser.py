@@ -19,7 +19,7 @@ from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import MAX_LISTED_NAMES, join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
-from fedsim.data.reading.revealed_labels import describe_labels_among_features, describe_one_hot_features
+from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_row_id
 from fedsim.data.reading.table_codes import blank_codes, find_likely_codes
 from fedsim.data.reading.table_columns import (
     MAX_CATEGORIES,
@@ -46,7 +46,6 @@ from fedsim.tabular.text_column import TextColumn
 
 _WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
 """A number with a percent or currency sign, or a negative number as accountants write it."""
-_ID_NAME = re.compile(r"(?i:(^|[\s_.-])(id|index|row|no|nr)|^#)$|[a-z]I[dD]$")
 
 
 @dataclass
@@ -85,6 +84,8 @@ class TableParser:
     _time_format: str | None = None
     _times: Vector | None = None
     _written_time: str = ""
+    _early_test_rows: str | None = None
+    _left_out: dict[str, str] = field(default_factory=dict)
 
     def parse(self) -> ParsedTable:
         """Parse all columns of the table. Raise ColumnError or ReadError for the first problem."""
@@ -109,6 +110,7 @@ class TableParser:
             self._average = order.average
             labels = [_average_label(label, order) for label in labels]
         features, dropped = self._parse_inputs(label_indices, client_index, {*time_indices, recording_index})
+        features = self._leave_out_label_columns(features, labels[0], [main.names[index] for index in label_indices])
         self._warn_about_likely_codes()
         sorted_by = None
         if not time_indices:
@@ -128,7 +130,9 @@ class TableParser:
             more_labels=tuple(labels[1:]),
             client=client,
             num_main_rows=main.num_rows,
-            dropped_columns=dropped,
+            dropped_columns=dropped | self._left_out,
+            left_out=self._left_out,
+            early_test_rows=self._early_test_rows,
             warnings=(),
             test_clients=test_clients,
             kept=() if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)]),
@@ -145,8 +149,6 @@ class TableParser:
             table = table.take(rows[np.argsort(order.ticks[rows], kind="stable")])
         elif not keep.all():
             table = table.take(rows)
-        if not self.is_forecast:
-            self._warn_about_revealed_labels(table)
         return replace(table, warnings=tuple(self._warnings))
 
     def _find_labels(self) -> list[int]:
@@ -219,8 +221,8 @@ class TableParser:
             latest = np.full(devices.max() + 1, -np.inf)
             np.maximum.at(latest, devices[~is_test], times[~is_test])
             if len(early := np.flatnonzero(is_test & (times <= latest[devices]))):
-                problem = f"{len(early):,} test rows, first {locate(int(early[0]))}, are no later than training rows"
-                self._warnings.append(("test_path", f"{problem}; remove them, unless they are another recording"))
+                first = locate(int(early[0]))
+                self._early_test_rows = f"{len(early):,} test rows, first {first}, are no later than training rows"
         return order
 
     def _number_devices(self, client: LabelColumn | None, recording: int | None) -> Ints:
@@ -367,9 +369,13 @@ class TableParser:
                 self.features is None and column.is_text.any() and self._describe_text_in_numeric_column(column) is None
             ):
                 dropped[name] = f"text, as {_quote_cell_for_message(column, int(column.is_text.argmax()))}"
+            elif self._is_row_id(column):
+                self._left_out[name] = ROW_ID
             else:
                 features.append(self._parse_feature(column if len(self.files) == 1 else self._read_values(index), key))
         advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
+        if not features and self._left_out:
+            raise ColumnError("features", f"no feature remains: {describe_left_out(self._left_out)}")
         if not features and excluded & keys.keys():
             raise ColumnError("exclude", f"leaves no feature in {main.path}; exclude fewer columns")
         if not features:
@@ -384,6 +390,28 @@ class TableParser:
             if index in excluded or index not in keys:
                 dropped[main.names[index]] = "in `exclude`" if index in excluded else "not among `features`"
         return features, dropped
+
+    def _is_row_id(self, column: TableColumn) -> bool:
+        if not column.is_text.any():
+            # A forecast's label may be its own input.
+            return column.name not in self.labels and is_row_id(column.name, column.values)
+        texts, codes = column.cells.factorize()
+        is_distinct = has_mostly_distinct_values(len(texts), len(codes))
+        return is_distinct and self._describe_text_in_numeric_column(column) is None
+
+    def _leave_out_label_columns(
+        self, features: list[FeatureColumn], label: LabelColumn, label_names: Sequence[str]
+    ) -> list[FeatureColumn]:
+        if self.is_forecast or self.texts:
+            return features
+        names = self.files[0].names
+        listed = self.features if isinstance(self.features, tuple) else ()
+        named = {names[index] for name in listed for index in find_matching_columns(names, name)}
+        self._left_out |= find_label_columns(label, label_names, features, named)
+        kept = [feature for feature in features if feature.name not in self._left_out]
+        if not kept:
+            raise ColumnError("features", f"no feature remains: {describe_left_out(self._left_out)}")
+        return kept
 
     def _list_features(self, names: Sequence[str], free: Sequence[int], ordering: set[int | None]) -> dict[int, str]:
         """Return the listed columns in order, each with its key. That is `path` if only a pattern matches it."""
@@ -428,8 +456,6 @@ class TableParser:
         if len(categories) > MAX_CATEGORIES:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
             raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
-        if has_mostly_distinct_values(len(categories), len(codes)):
-            self._warn_about_row_id_feature(column.name)
         self._warn_about_near_duplicate_categories(
             "features", f"values of the column {column.name!r}", categories, "correct the file"
         )
@@ -448,15 +474,10 @@ class TableParser:
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
         if find_columns_imprecise_in_float32(present) and not is_loading_saved_scenario():
             raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
-        if _is_row_id_column(column.name, column.values[: self.files[0].num_rows]):
-            self._warn_about_row_id_feature(column.name)
         self._note_likely_codes(column)
         if self._average is not None:
             values = self._average(column.values).astype(np.float32)
         return FeatureColumn(column.name, values)
-
-    def _warn_about_row_id_feature(self, name: str) -> None:
-        self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
     def _parse_labels(self, indices: Sequence[int]) -> list[LabelColumn]:
         columns = [self._read_values(index) for index in indices]
@@ -643,12 +664,6 @@ class TableParser:
         other_policy = " and `data.missing: impute`" if self.missing == "drop" else ""
         return f"; to train a row on its known labels, set `task.ignore_index: -1`{other_policy}"
 
-    def _warn_about_revealed_labels(self, table: ParsedTable) -> None:
-        names = self.features if isinstance(self.features, tuple) else ()
-        doubt = describe_one_hot_features(table.label, table.features)
-        if doubt := doubt or describe_labels_among_features(table.label_columns, table.features, names):
-            self._warnings.append(("label", doubt))
-
 
 def _describe_lost_users(client: LabelColumn | None, keep: Mask) -> str:
     if client is None or client.texts is None:
@@ -692,15 +707,6 @@ def _mark_missing_labels(label: LabelColumn, keep: Mask) -> LabelColumn:
     # A placeholder that occurs anyway adds no class.
     means = None if label.means is None else np.where(is_missing, present[0], label.means)
     return replace(label, values=np.where(is_missing, present[0], label.values), means=means, is_missing=is_missing)
-
-
-def _is_row_id_column(name: str, values: Vector) -> bool:
-    """Return whether a numeric column looks like a row id: consecutive integers, or unique ones named like an id."""
-    if len(values) < 10 or not values[0].is_integer() or not np.array_equal(values, np.floor(values)):
-        return False
-    if _ID_NAME.search(name):
-        return has_mostly_distinct_values(len(np.unique(values)), len(values))
-    return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
 
 
 def _quote_cell_for_message(column: TableColumn, row: int) -> str:

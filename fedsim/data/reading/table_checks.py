@@ -234,22 +234,7 @@ def _find_gap_warnings(table: ParsedTable, split: Partitioned) -> Iterator[tuple
 
 
 def find_order_warnings(config: TableOptions, folder: str, *, has_validation: bool) -> Iterator[tuple[str, str]]:
-    """Yield (key under `data`, warning) if the split ignores a column of timestamps."""
+    """Yield (key under `data`, warning) if windows ignore a column of timestamps."""
     with suppress(ScenarioError):
-        name, rises = parse_table(config, folder).sorted_by or (None, True)
-        draws_test_set = config.test_path is None and find_indices(config.partition) is None
-        if name is None or config.split_by == "random":
-            return
-        if not splits_by_time(config) and (draws_test_set or config.test_per_client or has_validation):
-            yield (
-                "split_by",
-                (
-                    f"the rows follow the timestamps in {name!r}, but are held out at random, so the model "
-                    f"trains on the future of its test rows; set `data.time: {name}` or `data.split_by: time`, or "
-                    "confirm with `data.split_by: random`"
-                ),
-            )
-        elif splits_by_time(config) and not rises:
-            yield "time", f"the timestamps in {name!r} fall, so the earliest rows are held out; set `time: {name}`"
-        elif config.window is not None:
-            yield "time", f"is not set, so windows may span breaks in the recording; set `time: {name}`"
+        if config.window is not None and (column := parse_table(config, folder).sorted_by):
+            yield "time", f"is not set, so windows may span breaks in the recording; set `time: {column[0]}`"

@@ -103,6 +103,8 @@ class ParsedTable:
     written_time : one of these times, as the file writes it.
     test_only_users : the client IDs that only the test file has.
     label_columns : the names of the file's columns that make up the target.
+    left_out : the reason for each column that is not used because it could reveal the label.
+    early_test_rows : says which rows of the test file are no later than their recording's training rows, if any.
     announced : the features for whose lack of training values a warning has been given.
     """
 
@@ -124,6 +126,8 @@ class ParsedTable:
     written_time: str = ""
     test_only_users: tuple[str, ...] = ()
     label_columns: tuple[str, ...] = ()
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    early_test_rows: str | None = None
     announced: set[str] = field(default_factory=set)
 
     @property

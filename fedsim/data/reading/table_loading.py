@@ -19,6 +19,7 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY
 from fedsim.data.reading.normalization import normalize_data
+from fedsim.data.reading.revealed_labels import describe_left_out
 from fedsim.data.reading.table_columns import (
     ColumnError,
     FeatureColumn,
@@ -60,6 +61,7 @@ from fedsim.data.reading.table_scaling import (
     list_training_rows,
     require_owned_test_rows,
 )
+from fedsim.data.reading.table_split_checks import reject_later_training_rows
 from fedsim.data.reading.table_texts import attach_text_columns
 from fedsim.data.reading.table_windows import WindowCutter
 from fedsim.data.reading.targets import KEPT
@@ -74,6 +76,8 @@ def load_table(
     """Return the examples. The fraction `validation` replaces the test set before rows are scaled and cut."""
     whole = parse_table(config, folder)
     uncache_if_large(whole)
+    if whole.left_out:
+        log.warning("data.features: note: %s", describe_left_out(whole.left_out))
     table, split = split_table(config, whole, seed, folder, answers, validation)
     users = None
     if find_client_column(config, folder) is not None and (names := _list_users(whole)):
@@ -190,6 +194,7 @@ def split_table(
 ) -> tuple[ParsedTable, Partitioned]:
     """Return the table without the clients that `short_clients` drops, and the split of its rows."""
     split = split_rows(config, table, seed, folder, answers)
+    reject_later_training_rows(config, table, split)
     if validation is not None:
         # Feature noise must not reach the row numbers.
         unshifted = replace(split, shift=None)
@@ -277,7 +282,7 @@ def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str,
         str(resolve_path(config.path, folder)),
         clients=config.clients,
         partition=Natural(column=CLIENT_ID_ARRAY) if has_owners else config.partition,
-        time_gap=config.gap if splits_by_time(config) else None,
+        time_gap=(config.gap or 0) if splits_by_time(config) else None,
         test_fraction=config.test_fraction,
         split_seed=config.test_split_seed,
         seed=seed,

@@ -33,7 +33,7 @@ class TableOptions(DatasetConfig):
     may be a pattern, such as `label:*`. It is required, except for a language model."""
     features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
     """The input columns, by name or pattern, or `all`. Text columns are one-hot encoded. The default is every named
-    column of numbers."""
+    column of numbers. Row IDs and the other columns of a one-hot label are used only if they are listed by name."""
     exclude: Annotated[str, MinLen(1)] | tuple[str, ...] | None = field(default=None, metadata=ADDED_LATER)
     """Columns that are no features, even if `features` has them. In a pattern such as `label:*`, `*` stands for any
     text, and `?` for one character."""
@@ -50,7 +50,8 @@ class TableOptions(DatasetConfig):
     rounded down if there is a `client` column."""
     test_rows: Literal["per_client", "pooled"] | None = field(default=None, metadata=ADDED_LATER)
     """`pooled` draws `test_fraction` and `validation` from all rows together, so that users with few rows are tested
-    too. A user without a training row is then no client. `per_client` confirms the default split."""
+    too. A user without a training row is then no client. `per_client` tests each client on its own latest rows,
+    even if others train on later ones."""
     test_after: float | str | None = field(default=None, metadata=ADDED_LATER)
     """Test on all rows from this value of `time` on, instead of `test_fraction`. Write it as in the file, or like
     2024, 2024-03 or 2024-03-25. `validation` takes the latest rows before it. A user without a training row is no
@@ -141,10 +142,11 @@ class TableOptions(DatasetConfig):
     such a list, unless you shorten the window or remove those clients from both the log and the list."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows. It is the
-    default with `time`, `recording` or `window`. Otherwise they are drawn at random, and `random` confirms that.
-    Under `test_rows: pooled`, `time` takes the latest of all rows, and is the default only with `window`."""
-    gap: Annotated[int, Ge(0)] = field(default=0, metadata=ADDED_LATER)
-    """In a split by time, the number of rows that are left out before each held-out part."""
+    default with `time`, `recording` or `window`, if the rows follow a column of timestamps, and if they overlap, as
+    lags do. Otherwise they are drawn at `random`. Under `test_rows: pooled`, `time` takes the latest of all rows."""
+    gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """In a split by time, the number of rows that are left out before each held-out part. By default, it is the length
+    of their overlap, or 0."""
     window: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The number of consecutive rows in an input, whose shape is then (window, features)."""
     stride: Annotated[int, Ge(1), Le(10**9)] = field(default=1, metadata=ADDED_LATER)

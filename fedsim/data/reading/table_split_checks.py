@@ -14,6 +14,7 @@ from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
 from fedsim.data.reading.table_pooled_split import describe_time
 from fedsim.data.reading.table_scaling import list_test_rows
+from fedsim.data.time_split import LeakError
 
 _CONFIRM = "`test_rows: per_client` confirms this split"
 
@@ -52,8 +53,6 @@ def find_test_set_warnings(config: TableOptions, table: ParsedTable, split: Part
     # Windows have a warning of their own.
     if config.test_rows is None and config.window is None:
         yield from _find_untested_clients(config, split)
-    if config.split_by != "random":
-        yield from _find_later_training_rows(config, table, split)
 
 
 def _find_untested_clients(config: TableOptions, split: Partitioned) -> Iterator[tuple[str, str]]:
@@ -69,13 +68,18 @@ def _find_untested_clients(config: TableOptions, split: Partitioned) -> Iterator
         yield "test_fraction", f"{problem}, because {cause}, so the test scores leave them out; {advice}; {_CONFIRM}"
 
 
-def _find_later_training_rows(
-    config: TableOptions, table: ParsedTable, split: Partitioned
-) -> Iterator[tuple[str, str]]:
-    if table.times is None:
+def reject_later_training_rows(config: TableOptions, table: ParsedTable, split: Partitioned) -> None:
+    """Raise LeakError if the model would train on the future of its test rows, unless a key has chosen those."""
+    is_chosen = config.test_rows is not None or config.test_after is not None or config.split_by == "random"
+    if is_chosen or table.times is None:
+        return
+    if config.test_path is not None:
+        if table.early_test_rows is not None:
+            advice = "remove them, or set `test_rows: per_client` if they are another recording"
+            raise LeakError(f"data.test_path: {table.early_test_rows}; {advice}")
         return
     test_times = np.sort(table.times[list_test_rows(split)])
-    # A few clients that left early should not cause the warning.
+    # A few clients that left early are no reason to refuse.
     early = len(test_times) // 10 + 1
     count = np.count_nonzero(table.times[split.order] > test_times[early - 1])
     if 10 * count <= len(split.order):
@@ -86,7 +90,4 @@ def _find_later_training_rows(
     )
     start = describe_time(np.sort(table.times)[-len(test_times)], table)
     advice = f"to split all clients at one time, set `test_after: {start}`"
-    if config.test_rows == "pooled":
-        yield "test_rows", f"{problem}; {advice} instead; `split_by: random` confirms the random draw"
-    else:
-        yield "test_fraction", f"{problem}; {advice}; {_CONFIRM}"
+    raise LeakError(f"data.test_rows: {problem}; {advice}; {_CONFIRM}")

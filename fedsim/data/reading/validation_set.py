@@ -10,6 +10,7 @@ import numpy as np
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.data import get_own_test
 from fedsim.core.rng import Mask
+from fedsim.data.intended_use import mark_fitting_clients
 from fedsim.data.partitioned import (
     Partitioned,
     build_partitioned_dataset,
@@ -48,12 +49,20 @@ def replace_test_set_with_validation_set(data: ClientData, fraction: float, seed
         is_train, is_validation = _choose_examples(loaded, owners, fraction, seed)
     else:
         is_train, is_validation = loaded.time_split.hold_out(loaded.order, owners, fraction, "validation")
-    return use_validation_examples(loaded, is_train, is_validation)
+    # Held-out clients keep their own examples, but these must not choose a setting.
+    clients = mark_fitting_clients(loaded.num_clients)
+    is_shared = None if clients is None else is_validation & clients[owners]
+    return use_validation_examples(loaded, is_train, is_validation, is_shared)
 
 
-def use_validation_examples(loaded: Partitioned, is_train: Mask, is_validation: Mask) -> Partitioned:
-    """Make some training examples the test set and their clients' own test sets. The masks follow `loaded.order`."""
-    rows = loaded.order[is_validation]
+def use_validation_examples(
+    loaded: Partitioned, is_train: Mask, is_validation: Mask, is_shared: Mask | None = None
+) -> Partitioned:
+    """Make some training examples the test set and their clients' own test sets.
+
+    The masks follow `loaded.order`. `is_shared` limits the test set to some of the validation examples.
+    """
+    rows = loaded.order[is_validation if is_shared is None else is_shared]
     split = split_client_test_sets(loaded, is_train, is_validation)
     test = split.select_examples(rows)
     for array in (test.x, test.y):

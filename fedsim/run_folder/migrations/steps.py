@@ -22,6 +22,7 @@ from fedsim.run_folder.migrations import (
     method_defaults,
     records,
     removed_search,
+    splits,
     stored_updates,
     text_encodings,
 )
@@ -43,6 +44,9 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         method_defaults.keep_method_defaults,
         text_encodings.write_detected_encodings,
         removed_search.drop_race,
+        splits.keep_former_features,
+        splits.keep_former_split,
+        splits.keep_scores_on_training_examples,
         client_files.keep_positions,
         client_files.keep_plain_edges,
         image_folders.keep_folders_as_classes,
