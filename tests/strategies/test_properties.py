@@ -281,8 +281,8 @@ def find_unused_options(forms: Iterable[Rule]) -> set[str]:
     return options - alive
 
 
-INACTIVE_OPTIONS = {"server_noise", "dp_delta", "staleness.exponent"}
-"""Options that have no effect in these synchronous rounds. test_server_noise.py and tests/buffered check them."""
+INACTIVE_OPTIONS = {"server_noise", "dp_delta", "staleness.exponent", "server_optimizer.shrink"}
+"""Options that have no effect in synchronous rounds on a vector. Their own tests check them."""
 
 
 # Scripted clients take no local steps. The traces in `local_methods` check the options of these hooks.
