@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar, Self
 
-from fedsim.core.behaviors import CURRENT, Behaviors
-from fedsim.core.config.saved_scenarios import get_behaviors
-
 
 class TracksExplicitKeys:
     """A mixin for frozen config dataclasses that records which keys the user set explicitly.
@@ -22,15 +19,11 @@ class TracksExplicitKeys:
 
     _presets: ClassVar[Mapping[str, Mapping[str, Any]]] = {}
     _explicit_keys: frozenset[str] = frozenset()
-    _stored_behaviors: Behaviors | None = None
-    """Those of the stored run that wrote the keys, if they differ from a new run's."""
 
     def __new__(cls, *_: Any, **options: Any) -> Self:
         """Create the config and record the names of the keyword arguments. `__init__` sets their values."""
         config = super().__new__(cls)
         object.__setattr__(config, "_explicit_keys", frozenset(options))
-        if get_behaviors() != CURRENT:
-            object.__setattr__(config, "_stored_behaviors", get_behaviors())
         return config
 
     def was_key_set_by_user(self, key: str) -> bool:

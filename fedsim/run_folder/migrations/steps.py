@@ -19,6 +19,7 @@ from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.migrations import (
     client_files,
     image_folders,
+    image_targets,
     method_defaults,
     records,
     removed_search,
@@ -41,6 +42,8 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         stored_updates.keep_unscaled_updates,
     ],
     11: [
+        image_targets.keep_targets_in_place,
+        image_targets.keep_mask_folders_as_classes,
         method_defaults.keep_method_defaults,
         text_encodings.write_detected_encodings,
         removed_search.drop_race,
