@@ -32,7 +32,9 @@ def keep_method_defaults(scenario: dict[str, Any], stored: StoredRun) -> None:
         rule.setdefault("cutoff", None)
     client = scenario["client"]
     has_adaptive_rate = (rule.get("correction") or {}).get("name") == "fedhyper"
-    may_change_rate = client.get("lr_decay", 1) != 1 or client.get("schedule") or has_adaptive_rate
+    has_schedule = client.get("lr_decay", 1) != 1 or client.get("schedule")
+    # A branch may have another rate than its parent.
+    may_change_rate = has_schedule or has_adaptive_rate or scenario.get("branch")
     if name in UNSCALED_RULES and may_change_rate and scenario["memory"].get("of") is None:
         scenario["memory"]["of"] = "update"
 
