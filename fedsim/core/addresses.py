@@ -1,4 +1,4 @@
-"""Mask the password or token in a URL before it is stored or shown, and find it again.
+"""Mask the password or token in a URL, or in an option, before it is stored or shown, and find it again.
 
 Stored files have `***` in its place. A process restores it from an equal address that it has read in a scenario, or
 that an environment variable holds. A password therefore never goes to another address than its own.
@@ -9,7 +9,10 @@ from __future__ import annotations
 import os
 import re
 
-MASK = "***"
+from fedsim.core.secret_options import MASK, SCHEME, fill_secret, is_secret, name_variable, read_secret
+
+MIN_SECRET_LENGTH = 6
+"""A shorter secret is too likely to be a word of a message by chance."""
 _given: dict[str, str] = {}
 
 # A match stops at the next URL, which also keeps the search linear in the length of the text.
@@ -24,8 +27,48 @@ _IN_QUERY = re.compile(
     re.IGNORECASE,
 )
 
+_SECRET_ENDING = re.compile(r"(?:token|secrets?|keys?|pass\w*|pwd|credentials?|authorization)[=:]", re.IGNORECASE)
+_IN_LABEL = re.compile(r"""(?<![\w.?&-])([\w.-]++)=([^\s,&"'`\\]+)""")
+# A long value goes on in the lines that are indented further.
+_IN_YAML = re.compile(r"^( ++)(- )?([\w.-]++): (.++(?:\n\1(?(2)  ) .*+)*+)", re.MULTILINE)
+
 
 def hide_passwords(text: str) -> str:
+    r"""Replace the passwords and tokens of all URLs in a text, and those of options in labels and in YAML.
+
+    >>> hide_passwords("mine:api_key=secret, max_tokens=5"), hide_passwords("data:\n  token: secret")
+    ('mine:api_key=***, max_tokens=5', "data:\n  token: '***'")
+    """
+    text = _hide_in_addresses(text)
+    if not _SECRET_ENDING.search(text):
+        return text
+
+    def hide_in_label(match: re.Match[str]) -> str:
+        return f"{match[1]}={MASK}" if is_secret(match[1], match[2]) else match[0]
+
+    def hide_in_yaml(match: re.Match[str]) -> str:
+        value = match[4].strip("'")
+        is_text = value not in ("null", "true", "false", "[]", "{}") and not re.fullmatch(r"[-\d.]+", value)
+        return f"{match[0].removesuffix(match[4])}'{MASK}'" if is_text and is_secret(match[3], value) else match[0]
+
+    return _IN_YAML.sub(hide_in_yaml, _IN_LABEL.sub(hide_in_label, text))
+
+
+def hide_known_secrets(text: str) -> str:
+    """Mask a message, which may also quote the bare value of a secret option that this process has read."""
+    values = (str(read_secret(address)) for address in [*_given.values()] if address.startswith(SCHEME))
+    for value in sorted(values, key=len, reverse=True):
+        if len(value) >= MIN_SECRET_LENGTH:
+            text = text.replace(value, MASK)
+    return hide_passwords(text)
+
+
+def hide_option(name: str, value: object) -> object:
+    """Return an option's value for a label or a table."""
+    return MASK if is_secret(name, value) else value
+
+
+def _hide_in_addresses(text: str) -> str:
     """Replace the passwords and tokens of all URLs in a text.
 
     >>> hide_passwords("postgresql://me:secret@db/lab"), hide_passwords("postgresql://db/lab?password=secret&a=1")
@@ -49,7 +92,7 @@ def hide_address_password(address: str) -> str:
     >>> hide_address_password("postgresql://me:two words@db/lab"), hide_address_password("my runs/lab.db")
     ('postgresql://me:***@db/lab', 'my runs/lab.db')
     """
-    return hide_passwords(address.replace(" ", "\0")).replace("\0", " ") if "://" in address else address
+    return _hide_in_addresses(address.replace(" ", "\0")).replace("\0", " ") if "://" in address else address
 
 
 def is_address(value: object) -> bool:
@@ -79,6 +122,9 @@ def restore_password(address: str, *, reads_environment: bool = True) -> str:
 
 def find_in_environment(masked: str) -> str | None:
     """Return the value of an environment variable that holds this address with its password."""
+    if masked.startswith(SCHEME):
+        value = os.environ.get(name_variable(masked))
+        return fill_secret(masked, value) if value else None
     return next((value for value in os.environ.values() if hide_address_password(value) == masked != value), None)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_known_secrets
 
 
 class FedsimError(Exception):
@@ -25,7 +25,7 @@ class FedsimError(Exception):
     """The full traceback if user code raised the error. It is saved in the run folder."""
 
     def __str__(self) -> str:
-        return hide_passwords(super().__str__())
+        return hide_known_secrets(super().__str__())
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,8 @@ class Problem:
     def __str__(self) -> str:
         location = f"{self.file}:{self.line}:{self.column}" if self.column else self.file
         text = f"{location}: {self.key}: {self.message}" if self.key else f"{location}: {self.message}"
-        return hide_passwords(" ".join(text.splitlines()))  # one line, even if the message quotes multiline input
+        # One line, even if the message quotes multiline input.
+        return hide_known_secrets(" ".join(text.splitlines()))
 
 
 class ScenarioError(FedsimError):

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from fedsim.core.addresses import hide_address_password as hide_address_password
+from fedsim.core.addresses import hide_known_secrets, hide_option
 from fedsim.core.addresses import hide_passwords as hide_passwords
 from fedsim.metrics.events import Event, Notice, RunEnded, RunStarted
 
@@ -21,7 +22,7 @@ def hide_nested_passwords(value: Any) -> Any:
     if isinstance(value, str):
         return hide_passwords(value)
     if isinstance(value, Mapping):
-        return {key: hide_nested_passwords(item) for key, item in value.items()}
+        return {key: hide_nested_passwords(hide_option(str(key), item)) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [hide_nested_passwords(item) for item in value]
     return value
@@ -35,5 +36,5 @@ def hide_event_passwords(event: Event) -> Event:
         case RunEnded():
             return replace(event, summary=hide_nested_passwords(event.summary))
         case Notice():
-            return replace(event, text=hide_passwords(event.text))
+            return replace(event, text=hide_known_secrets(event.text))
     return event

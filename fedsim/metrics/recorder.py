@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from fedsim.metrics.catalog import MetricCatalog
-from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone
+from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone
+from fedsim.metrics.passwords import hide_event_passwords
 from fedsim.metrics.sinks.base import Sink
 from fedsim.plugins.errors import locate_error_in_user_code
 
@@ -60,6 +61,8 @@ class RunEventRecorder:
             for name in event.values.keys() - self._known:
                 self._catalog.require(name)
             self._known.update(event.values)
+        if isinstance(event, Notice):
+            event = hide_event_passwords(event)
         if self._log is not None:
             self._log.append(event)
         self._forward(event)

@@ -21,6 +21,7 @@ from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
 )
+from fedsim.core.secret_options import describe_address
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
@@ -42,6 +43,7 @@ from fedsim.system.files import atomic_write
 
 log = logging.getLogger("fedsim")
 
+SOURCES_KEY = "sources"
 METADATA_ERRORS = DAMAGE
 """The exceptions that reading a run's metadata file (.run.json) raises if the file is missing or damaged."""
 
@@ -66,6 +68,7 @@ def write_run_metadata(
     library: str | None = None,
     mkl: MklBranches | None = None,
     trained_by: Sequence[TrainedBy] = (),
+    sources: Mapping[str, Any] | None = None,
 ) -> None:
     """Write a run's metadata file (.run.json), which `fedsim resume` reads.
 
@@ -78,6 +81,7 @@ def write_run_metadata(
     library : the version of the native library, if that is the kernel.
     mkl : the run's branches of MKL.
     trained_by : the releases that train the run. The default is this one.
+    sources : what a study compares before it reuses the run. A run that has begun keeps its own.
     """
     first_format = RUN_FORMAT.version
     results_version = RESULTS_VERSION
@@ -90,6 +94,7 @@ def write_run_metadata(
         first_format = began.first_format
         results_version = began.results_version
         source = began.scenario_file
+        sources = began.stored.record.get(SOURCES_KEY)
     settings = to_mapping(hide_new_passwords(scenario, folder))
     metadata = {
         KEY: RUN_FORMAT.version,
@@ -107,6 +112,7 @@ def write_run_metadata(
         METADATA_KEY: asdict(mkl or MklBranches()),
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
+        **({SOURCES_KEY: sources} if sources else {}),
     }
     atomic_write(folder / METADATA_FILE, json.dumps(metadata, indent=1).encode())
     # The driver of a study on a cluster keeps the passwords, and not the worker's machine.
@@ -119,6 +125,12 @@ def read_trained_by(folder: Path) -> tuple[TrainedBy, ...]:
     with suppress(*METADATA_ERRORS):
         return RunMetadata.read(folder).trained_by
     return ()
+
+
+def recall_passwords(folder: Path) -> None:
+    """Let this process know the passwords of the run in a folder, unless its metadata are damaged."""
+    with suppress(*METADATA_ERRORS):
+        RunMetadata.read(folder).find_passwords(folder)
 
 
 def hide_new_passwords(scenario: Scenario, folder: Path) -> Scenario:
@@ -136,7 +148,7 @@ def keep_passwords(folder: Path, scenario: Scenario, *, is_new: bool = True) -> 
         _warn_of_equal_masks(addresses)
     else:
         # Whoever passes a password to `resume` in a variable may not want it on the disk.
-        addresses = [address for address in addresses if address not in os.environ.values()]
+        addresses = [one for one in addresses if find_in_environment(hide_address_password(one)) != one]
     if addresses:
         metadata = RunMetadata.read(folder)
         found = choose_first_passwords(find_addresses_in_files(metadata._list_scenario_files(folder)))
@@ -148,9 +160,8 @@ def _warn_of_equal_masks(addresses: Sequence[str]) -> None:
         if count > 1:
             text = "`resume`, `branch` and `verify` would give all of them the same one"
             remedy = "make the addresses differ in another part too"
-            log.warning(
-                "%s: %d options differ only in their password or token, and %s; %s", masked, count, text, remedy
-            )
+            name = describe_address(masked)
+            log.warning("%s: %d options differ only in their password or token, and %s; %s", name, count, text, remedy)
 
 
 @dataclass(frozen=True)

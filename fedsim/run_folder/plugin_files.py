@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedsim.core import FedsimError, ScenarioError
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_known_secrets
 from fedsim.core.config.input_files import HashedInputFile, rehash_input_files, resolve_local_path
 from fedsim.core.run_files import CODE_FOLDER, ERROR_LOG
 from fedsim.run_folder.writer import RunFolder
@@ -60,6 +60,6 @@ def save_plugin_traceback(folder: RunFolder, error: FedsimError, destination: Pa
     """
     if not error.details or not folder.holds_lock():
         return
-    traceback = hide_passwords(error.details).encode("utf-8", "replace")
+    traceback = hide_known_secrets(error.details).encode("utf-8", "replace")
     name = place_outputs(folder.path, {ERROR_LOG: traceback}, warns=False)[ERROR_LOG]
     error.args = (f"{error}; the traceback is in {(destination or folder.path) / name}",)

@@ -18,6 +18,7 @@ from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
 )
+from fedsim.core.secret_options import SCHEME, describe_address, name_variable
 from fedsim.metrics.passwords import hide_address_password
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.run_folder.formats.rounds import count_complete_rounds
@@ -93,11 +94,17 @@ def explain_missing_passwords(folder: Path, overrides: Overrides = (), command: 
         RunMetadata.read(folder).find_passwords(folder)
         remember_passwords(overrides)
         missing = list_missing_plugin_addresses(read_settings(folder))
-    return "\n".join(
-        f"{folder}: your code needs the password or token of {address} and you have no copy on this machine; put the "
-        f"whole address into any environment variable, as in ADDRESS='...' fedsim {command} {folder}"
-        for address in missing
-    )
+    return "\n".join(_explain_missing_password(folder, address, command) for address in missing)
+
+
+def _explain_missing_password(folder: Path, address: str, command: str) -> str:
+    needed = f"the password or token of {address}"
+    remedy = "put the whole address into any environment variable, as in ADDRESS"
+    if address.startswith(SCHEME):
+        needed = describe_address(address)
+        remedy = f"pass it in a variable, as in {name_variable(address)}"
+    remedy += f"='...' fedsim {command} {folder}"
+    return f"{folder}: your code needs {needed} and you have no copy on this machine; {remedy}"
 
 
 def require_passwords(folder: Path, command: str, overrides: Overrides = ()) -> None:
@@ -149,7 +156,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     # The database has its own message, once it is known that PGPASSWORD does not help.
     for address in {*list_masked_addresses(now)} - {now.metrics.store}:
         remedy = "if it is needed, put the whole address into the scenario's file or into any environment variable"
-        log.warning("%s: holds no password or token for %s; %s", folder, address, remedy)
+        log.warning("%s: holds no password or token for %s; %s", folder, describe_address(address), remedy)
     return PreviousRun(
         metadata.run,
         replace(now, client=replace(now.client, began_on_pytorch=metadata.kernel != "native")),

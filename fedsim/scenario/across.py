@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import prod
 
+from fedsim.core.addresses import hide_option
 from fedsim.scenario.checks.compare_entries import FIXED_IN_VARIANTS
 from fedsim.scenario.key_hints import suggest_scenario_key
 from fedsim.scenario.paper_names import TAG_KEYS, format_setting
@@ -109,7 +110,7 @@ def _name_values(values: list[object]) -> list[str]:
     names = []
     for value in values:
         if isinstance(value, Mapping):
-            options = ((key, format_setting(option)) for key, option in value.items())
+            options = ((key, format_setting(hide_option(key, option))) for key, option in value.items())
             names.append(", ".join(text if key in TAG_KEYS else f"{key} = {text}" for key, text in options))
         else:
             names.append("none" if value is None else format_setting(value))

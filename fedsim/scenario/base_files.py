@@ -115,11 +115,14 @@ class FileMerger:
         self.report.problems += parsed.problems
         self.complete &= parsed.complete
         root = parsed.root
-        if isinstance(root, MappingNode) and not parsed.problems and _is_in_run_folder(name):
+        if isinstance(root, MappingNode) and not parsed.problems and is_in_run_folder(name):
+            from fedsim.run_folder.metadata import recall_passwords
             from fedsim.run_folder.migrations.steps import migrate_scenario_file
 
+            if not is_loading_saved_scenario():
+                recall_passwords(Path(folder))
             root = update_yaml_node(root, migrate_scenario_file(yaml_node_to_python_value(root), Path(folder)))
-        if root is not None and (is_loading_saved_scenario() or _is_in_run_folder(name)):
+        if root is not None and (is_loading_saved_scenario() or is_in_run_folder(name)):
             root = mark_verbatim(root)
         if isinstance(root, MappingNode):
             listed = root.entries["extends"].node if "extends" in root.entries else ListNode((), root.location)
@@ -155,7 +158,8 @@ class FileMerger:
         self.complete = False
 
 
-def _is_in_run_folder(file: str) -> bool:
+def is_in_run_folder(file: str) -> bool:
+    """Return whether a file is the stored scenario of a run."""
     folder, name = os.path.split(file)
     return name == SCENARIO_FILE and os.path.exists(Path(folder, METADATA_FILE))
 

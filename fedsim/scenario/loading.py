@@ -351,7 +351,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         get_folder_for_relative_paths(raw.tree, raw.folder),
     )
     full_tree, unset_variables = expand_paths(expand_weights_path(raw.tree, report.folder), raw.folder)
-    full_tree = exchange_passwords(full_tree)
+    full_tree = exchange_passwords(full_tree, report)
     # These sections override the others, so shorthands such as `strategy: fedavg` must be expanded first.
     if {"compare", "across", "sweep"} & full_tree.entries.keys():
         full_tree = expand_scenario_shorthands(full_tree, Scenario, report.folder)

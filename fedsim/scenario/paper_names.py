@@ -16,9 +16,10 @@ from typing import Any, TypedDict
 
 from fedsim import strategies
 from fedsim.core import personalization
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_option, hide_passwords
 from fedsim.core.config.explicit_keys import get_implied_defaults
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
+from fedsim.core.secret_options import MASK
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
 from fedsim.strategies import corrections
@@ -55,7 +56,7 @@ def format_setting(value: Any) -> str:
 def flatten_settings(value: Any, key: str) -> dict[str, str]:
     """Return the scalars in nested dicts and lists as text, by dotted key."""
     if not isinstance(value, Mapping | list):
-        return {key: format_setting(value)}
+        return {key: format_setting(hide_option(key, value))}
     items = value.items() if isinstance(value, Mapping) else enumerate(value)
     return {inner: text for name, item in items for inner, text in flatten_settings(item, f"{key}.{name}").items()}
 
@@ -143,7 +144,7 @@ def _describe_part(owner: Any, config: Any, key: str, settings: Mapping[str, str
         # An option that is a section of its own is represented by its kind, and by what differs from its default.
         for inner in dict.fromkeys([path, *(f"{path}.{tag}" for tag in TAG_KEYS), *defaults]):
             value = settings.get(inner)
-            if value is not None and (field.name in symbols or value != defaults.get(inner)):
+            if value is not None and value != MASK and (field.name in symbols or value != defaults.get(inner)):
                 name = inner.rpartition(".")[2]
                 symbol = symbols.get(name, field.name if name in TAG_KEYS else name)
                 value = os.path.basename(value) if os.path.isabs(value) else value

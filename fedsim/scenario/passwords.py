@@ -13,47 +13,62 @@ from fedsim.core.addresses import hide_address_password, is_address, is_masked, 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.run_files import REPLAY_FILE
+from fedsim.core.secret_options import MASK, TOP, OptionPlace, read_secret
 from fedsim.metrics.config import discover_sink_configs
+from fedsim.scenario.base_files import is_in_run_folder
 from fedsim.scenario.scenario import STUDY_SECTIONS
 from fedsim.scenario.serialization import map_addresses
-from fedsim.scenario.tree_walking import map_children
-from fedsim.scenario.yaml_tree import ListNode, MappingNode, Node, ScalarNode
+from fedsim.scenario.tree_walking import get_children, replace_at_path
+from fedsim.scenario.validation import ValidationContext
+from fedsim.scenario.yaml_tree import ListNode, MappingNode, Node, ScalarNode, yaml_node_to_python_value
 
 MAX_FILE_BYTES = 2**20
 _OWN_SECTIONS = STUDY_SECTIONS | {"name", "engine", "checkpoint"}
 """The sections whose addresses a run gives to no code of the user's."""
 
 
-def exchange_passwords(tree: MappingNode) -> MappingNode:
-    """Remember the passwords in a scenario. Return it with the known ones that its stored parts lack."""
-    addresses = [*_list_addresses(tree)]
-    for address in addresses:
+def exchange_passwords(tree: MappingNode, report: ValidationContext) -> MappingNode:
+    """Remember the passwords in a scenario. Return it with the known ones that its stored parts lack.
+
+    A new scenario that takes a mask from a run's folder, and would give it to the user's code, gets a problem.
+    """
+    found = [*_find_addresses(tree, TOP, ())]
+    for _, _, address in found:
         remember_password(address)
-    if not any(map(is_masked, addresses)):
-        return tree
-    restored = _restore(tree)
+    restored: Node = tree
+    for path, node, address in found:
+        if not is_masked(address) or not _is_stored(node):
+            continue
+        whole = restore_password(address)
+        if whole != address:
+            restored = replace_at_path(restored, path, read_secret(whole) if node.value == MASK else whole)
+        elif _is_from_run(node) and address in list_missing_plugin_addresses(yaml_node_to_python_value(tree)):
+            text = "the run's folder holds only a mask, and this machine has no copy of the secret; give it with --set"
+            report.add_problem(node.location, path, text)
     assert isinstance(restored, MappingNode)
     return restored
 
 
-def _list_addresses(node: Node) -> Iterator[str]:
+def _find_addresses(
+    node: Node, place: OptionPlace, path: tuple[str, ...]
+) -> Iterator[tuple[tuple[str, ...], ScalarNode, str]]:
     if isinstance(node, ScalarNode):
-        if is_address(node.value):
-            yield str(node.value)
+        if address := place.to_address(node.value) or (str(node.value) if is_address(node.value) else None):
+            yield path, node, address
         return
-    for child in node.items if isinstance(node, ListNode) else (entry.node for entry in node.entries.values()):
-        yield from _list_addresses(child)
+    children = get_children(node)
+    place = place.enter({name: getattr(child, "value", None) for name, child in children.items()})
+    for name, child in children.items():
+        yield from _find_addresses(child, place.step(int(name) if isinstance(node, ListNode) else name), (*path, name))
 
 
-def _restore(node: Node) -> Node:
-    if isinstance(node, ScalarNode) and is_masked(node.value) and _is_stored(node):
-        return ScalarNode(restore_password(str(node.value)), node.location)
-    return map_children(node, lambda _, child: _restore(child))
+def _is_from_run(node: ScalarNode) -> bool:
+    return not is_loading_saved_scenario() and is_in_run_folder(node.location.file or "")
 
 
 def _is_stored(node: ScalarNode) -> bool:
     # A new scenario extends the replay file of a deployment.
-    return is_loading_saved_scenario() or Path(node.location.file or "").name == REPLAY_FILE
+    return is_loading_saved_scenario() or Path(node.location.file or "").name == REPLAY_FILE or _is_from_run(node)
 
 
 def remember_passwords(settings: Any) -> None:
@@ -84,7 +99,7 @@ def list_addresses_to_keep(settings: Mapping[str, Any]) -> list[str]:
 def _drop_databases_and_trackers(settings: Mapping[str, Any]) -> dict[str, Any]:
     sinks = (settings.get("metrics") or {}).get("sinks") or ()
     custom = [sink for sink in sinks if _collect_addresses(sink) and sink.get("kind") not in discover_sink_configs()]
-    return {**settings, "metrics": custom}
+    return {**settings, "metrics": {"sinks": custom}}
 
 
 def find_addresses_in_files(files: Iterable[Path]) -> list[str]:

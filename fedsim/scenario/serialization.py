@@ -13,6 +13,7 @@ import yaml
 
 from fedsim.core.addresses import hide_address_password, is_address
 from fedsim.core.config.serialization import PLAIN_TYPES, serialize_config_value
+from fedsim.core.secret_options import TOP, OptionPlace, read_secret
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.yaml_reader import parse_scalar
 
@@ -103,8 +104,14 @@ def hide_scenario_passwords(scenario: Scenario, but: Collection[str] = ()) -> Sc
     return hidden
 
 
-def map_addresses(value: Any, change: Callable[[str], str]) -> Any:
-    """Apply a function to each URL in nested configs, mappings and lists. What has no URL to change is not copied."""
+def map_addresses(value: Any, change: Callable[[str], str], place: OptionPlace = TOP) -> Any:
+    """Apply a function to each URL and secret option in nested configs, mappings and lists.
+
+    The function gets a secret option as an address. What has nothing to change is not copied.
+    """
+    if address := place.to_address(value):
+        changed = change(address)
+        return value if changed == address else read_secret(changed)
     if isinstance(value, str):
         changed = change(value) if is_address(value) else value
         return value if changed == value else changed
@@ -123,7 +130,10 @@ def map_addresses(value: Any, change: Callable[[str], str]) -> Any:
         items = dict(enumerate(value))
     else:
         return value
-    changes = {key: new for key, old in items.items() if (new := map_addresses(old, change)) is not old}
+    place = place.enter(items)
+    # Long lists of numbers are skipped quickly.
+    candidates = ((key, old) for key, old in items.items() if isinstance(key, str) or type(old) not in (int, float))
+    changes = {key: new for key, old in candidates if (new := map_addresses(old, change, place.step(key))) is not old}
     if not changes:
         return value
     if is_config:

@@ -13,7 +13,7 @@ from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.digits import choose_digits, format_number
 from fedsim.analysis.results.paired_statistics import CONFIDENCE_LEVEL, ConfidenceInterval
 from fedsim.analysis.views.cells import CellText, TableContent, format_difference_with_interval
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_option, hide_passwords
 from fedsim.core.wording import count_noun
 from fedsim.metrics.metric import Metric
 
@@ -41,7 +41,7 @@ class Table(TableContent):
 def format_hyperparameter_value(value: Any) -> str:
     """Format a hyperparameter value for a table or label. Each scalar in it is cut to 40 characters."""
     if isinstance(value, Mapping):
-        return " ".join(format_hyperparameter_value(inner) for inner in value.values())
+        return " ".join(format_hyperparameter_value(hide_option(str(key), inner)) for key, inner in value.items())
     text = f"{value:g}" if isinstance(value, float) else hide_passwords(str(value))
     return text if len(text) <= 40 else f"{text[:37]}..."
 
@@ -52,7 +52,7 @@ def format_settings(values: Mapping[str, Any]) -> str:
     >>> format_settings({"client.lr": 0.1, "seed": 2})
     'client.lr=0.1, seed=2'
     """
-    return ", ".join(f"{key}={format_hyperparameter_value(value)}" for key, value in values.items())
+    return ", ".join(f"{key}={format_hyperparameter_value(hide_option(key, value))}" for key, value in values.items())
 
 
 def build_final_values_caption(last: int, averaged: int) -> str:
