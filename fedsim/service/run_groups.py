@@ -34,7 +34,7 @@ from fedsim.analysis.results.run_set import (
     sort_naturally,
 )
 from fedsim.analysis.results.update_error import ERROR_RATIO, count_probed_rounds
-from fedsim.analysis.results.variance import AVERAGED, describe_second_half, is_estimate
+from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.views.chart import HeatMap, Picture
 from fedsim.analysis.views.dashboard import Drawing, list_windows, name_group
 from fedsim.analysis.views.dashboard_run import read_late_variance
@@ -388,7 +388,7 @@ class RunList:
                 declaration = self._define(metric)
                 title = get_display_name(metric, declaration)
                 title += note_training_examples(metric, self._sample.runs)
-                titles.append(f"{title}, {describe_second_half([])}" if is_estimate(declaration) else title)
+                titles.append(f"{title}, second half" if is_estimate(declaration) else title)
                 cells, scores[column] = self._summarize(page, metric)
             else:
                 is_unique = [*map(shorten_key, columns)].count(shorten_key(column)) == 1 and not column.endswith(

@@ -31,8 +31,12 @@ def make_legible(artist: Artist) -> None:
     """Give each text of a figure, or of a part of it, the fonts that it needs."""
     for text in artist.findobj(Text):
         content = text.get_text()
-        if not content.isascii():
-            text.set(text=spell(content), fontfamily=[*text.get_fontfamily(), *list_families(content)])
+        if content.isascii():
+            continue
+        text.set_text(spell(content))
+        if families := list_families(content):
+            # Matplotlib would warn of a font that has no bold letters.
+            text.set(fontfamily=[*text.get_fontfamily(), *families], fontweight="normal")
 
 
 def _find_family(letter: str) -> str | None:

@@ -189,5 +189,7 @@ def explain_ending(run: RecordedRun) -> list[str]:
     if reason := summary.get("reason"):
         notes.append(f"{run.row.status.capitalize()}: {hide_passwords(str(reason))}")
     if missed := list_never_predicted(summary):
-        notes.append(f"The model never predicts {name_classes(missed)}.")
+        notes.append(
+            f"The model never predicts the {'class' if len(missed) == 1 else 'classes'} {name_classes(missed)}."
+        )
     return notes

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_known_secrets
 from fedsim.core.config.explicit_keys import list_implied_keys
 
 ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
@@ -115,7 +115,7 @@ def format_option_value_for_label(value: Any) -> str:
     if isinstance(value, tuple) and len(value) > 4:
         return f"[{len(value)} values]"
     name = getattr(value, "kind", getattr(value, "name", None))
-    return name if isinstance(name, str) else hide_passwords(str(serialize_config_value(value)))
+    return name if isinstance(name, str) else hide_known_secrets(str(serialize_config_value(value)))
 
 
 def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
