@@ -64,11 +64,6 @@ def test_ray_hosts_work_next_to_user_packages_with_the_same_names(folder: Path) 
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_import_hook_does_not_change_errors_for_other_modules(tmp_path: Path) -> None:
-    done = python(tmp_path, "-c", "import fedsim, no_such_module")
-    assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'no_such_module'"
-
-
 def test_distribution_is_named_fedsim_lab() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["name"] == "fedsim-lab"

@@ -112,9 +112,7 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
     commit = subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=source.parent / "checkout")
     code = "from fedsim.system.versions import read_commit; print(read_commit())"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env) == commit
-    old = [sys.executable, "-c", "from strategies.fedavg import FedAvg; from clients import kernels"]
-    done = subprocess.run(old, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500, check=False)
-    assert (done.returncode, done.stderr.count("DeprecationWarning")) == (0, 2), done.stderr
+    assert [path.name for path in (tmp_path / "installed").iterdir() if path.suffix != ".dist-info"] == ["fedsim"]
 
 
 @pytest.mark.full
