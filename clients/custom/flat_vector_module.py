@@ -76,8 +76,8 @@ class FlatVectorModule:
         self._weights = list_trainable_parameters(self.module)
         with torch.no_grad():
             # On the CPU, writing to a shared page would make a private copy of it.
-            for value, initial in self._list_changed_frozen().values():
-                value.copy_(initial)
+            for frozen, initial in self._list_changed_frozen().values():
+                frozen.copy_(initial)
             for weight, values in zip(self._weights, self.layout.split_into_views(start).values(), strict=True):
                 weight.copy_(copy_to_tensor(np.asarray(values, order="C"), self.device))
                 weight.grad = None  # The previous client may have left a gradient.

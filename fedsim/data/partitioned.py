@@ -227,7 +227,7 @@ class Partitioned:
             rows = rows[np.arange(len(owners)) + shifts[owners]]
         labels = self.y[rows]
         is_known = labels >= 0
-        return owners[is_known], labels[is_known]
+        return owners[is_known], labels[is_known].astype(np.int64, copy=False)
 
 
 def build_partitioned_dataset(

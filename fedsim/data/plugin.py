@@ -188,7 +188,7 @@ def _leave_out_revealing_columns(examples: DatasetArrays, label: str | None) -> 
     if x.shape[1:] != (len(examples.feature_names),) or x.dtype.kind != "f":
         return examples
     features = list(map(FeatureColumn, examples.feature_names, x.T))
-    reasons = {one.name: ROW_ID for one in features if is_row_id(one.name, one.values)}
+    reasons = {one.name: ROW_ID for one in features if is_row_id(one.name, one.values.astype(np.float64))}
     if y.ndim == 1 and y.dtype.kind in "fiub":
         target = LabelColumn("", y.astype(np.float64))
         reasons |= find_label_columns(target, [label or ""], features, ())

@@ -49,8 +49,8 @@ def check_hook_class(extension_point: ExtensionPoint, plugin_ref: PluginRef, cls
     if isinstance(names, str) and len(names) > 1:
         text = f"sets stored_vectors to a string; write the tuple ({cls.stored_vectors!r},)"
         raise build_invalid_plugin_error(extension_point, plugin_ref, text)
-    if text := explain_unfit_hook(cls):
-        raise build_invalid_plugin_error(extension_point, plugin_ref, text)
+    if problem := explain_unfit_hook(cls):
+        raise build_invalid_plugin_error(extension_point, plugin_ref, problem)
 
 
 EXTENSION_POINT = ExtensionPoint(

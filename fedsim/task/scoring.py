@@ -78,7 +78,9 @@ class Scorer:
         # A conversion would make tiny probabilities tie.
         if isinstance(metric, RankingMetric):
             return output
-        return self.outputs.to_prediction(output) if _reads_numbers(metric) else self.outputs.to_logits(output)
+        convert = self.outputs.to_prediction if _reads_numbers(metric) else self.outputs.to_logits
+        converted: Tensor = convert(output)
+        return converted
 
     def arrange(self, metric: TaskMetric, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
         """Return what a metric measures: logits or predictions, or the raw outputs if it ranks them or is a user's."""

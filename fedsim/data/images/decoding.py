@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import exp, log, sqrt
 from random import Random
 from typing import ClassVar, Literal
@@ -47,7 +47,7 @@ class ImageReader:
     size: int
     crop: Literal["random", "center", "none"]
     flip: bool
-    pixel_format: PixelFormat = field(default_factory=PixelFormat)
+    pixel_format: PixelFormat
     evaluates_whole: bool = False
     resampling: ClassVar[Image.Resampling] = Image.Resampling.BILINEAR
     uses_global_generators: ClassVar[bool] = False

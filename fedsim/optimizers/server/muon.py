@@ -89,7 +89,7 @@ def orthogonalize(matrix: Vector) -> Parameters:
         for _ in range(5):
             gram = x @ x.T  # A
             # A is symmetric, and NumPy multiplies a matrix by its transpose in half the time.
-            x = 3.4445 * x + (-4.7750 * gram + 2.0315 * (gram @ gram.T)) @ x
+            x[:] = 3.4445 * x + (-4.7750 * gram + 2.0315 * (gram @ gram.T)) @ x
     return x
 
 
