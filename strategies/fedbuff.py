@@ -5,7 +5,8 @@ buffer, tau_i the staleness of the update delta_i, and w the weight function `st
 
     v = (1/|S|) sum_S w(tau_i) delta_i
 
-With `weights: examples`, v = (sum_S a_i w(tau_i) delta_i) / (sum_S a_i). Without delay this is FedAvg.
+With `weights: examples`, v = (sum_S a_i w(tau_i) delta_i) / (sum_S a_i). Without delay this is FedAvg, so
+the rule needs `server: {kind: buffered}`.
 
 The rule is biased toward fast clients: with small steps it minimizes sum_i r_i mean(w(tau_i)) f_i, where r_i is how
 often client i arrives. Discounting makes this bias larger, because slow clients are both rare and late.

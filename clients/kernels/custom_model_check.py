@@ -10,6 +10,7 @@ training the clients one at a time only under these conditions:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 import torch
@@ -34,6 +35,7 @@ from fedsim.models.modules.model_output_check import (
     hash_module_attributes,
     reject_stateful_loss,
 )
+from fedsim.models.modules.module_attribute_backup import ModuleAttributeSnapshot
 from fedsim.models.modules.restore_after_forward import add_noise_to_weights, restoring_module_tensors
 from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
 from fedsim.plugins.errors import format_error
@@ -108,6 +110,8 @@ def check_custom_model(
                 f"model: {model_name}: the output does not require grad; remove `detach()` or `no_grad()`"
             )
         buffers.load(before)
+        if not all(weight.requires_grad for weight in module.parameters()):
+            _run_with_other_weights(module, x.clone())
         if written := find_changed_variable_names(hash_frozen_tensors(module), frozen_hashes):
             raise ScenarioError(
                 f"model: {model_name} writes into {' and '.join(written)}, and other worker processes would not see "
@@ -135,6 +139,16 @@ def check_custom_model(
         if stepper := trace_dense_network(module, loss, x, y):
             return CustomModelCheckResult("dense", dense_stepper=stepper)
         return _check_vmap_gradients(module, x, y, loss)
+
+
+def _run_with_other_weights(module: nn.Module, x: Tensor) -> None:
+    """Reveal a frozen teacher that follows the model. It does not move while it is still an exact copy."""
+    attributes = ModuleAttributeSnapshot(module)
+    # The noise may leave the range in which the model is valid.
+    with restoring_module_tensors(module), suppress(Exception):
+        add_noise_to_weights(list_trainable_parameters(module))
+        module(x)
+    attributes.restore()
 
 
 def summarize_error(error: Exception) -> str:

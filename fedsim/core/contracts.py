@@ -488,7 +488,7 @@ class Rule(TracksExplicitKeys, Strategy[StateT], ClientHooks, ABC):
 
     server_lr: Annotated[float, Ge(0)] = 1.0
     """Server learning rate: the server adds server_lr * update to the parameters. The default is that of
-    `server_optimizer`: 0.01 for adam, yogi, adabelief and lamb, 0.1 for adagrad, and otherwise 1."""
+    `server_optimizer`: 0.01 for adam, yogi and adabelief, 0.02 for lamb, 0.1 for adagrad, and otherwise 1."""
     server_schedule: AnySchedule | None = field(default=None, metadata=ADDED_LATER)
     """Schedule for server_lr over the rounds. The default is a constant rate."""
     server_optimizer: ServerOptimizer | None = None

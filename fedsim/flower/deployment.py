@@ -39,7 +39,6 @@ from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
 from fedsim.graphs.listed_edges import ListedEdges
 from fedsim.metrics import new_run_id
-from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
 from fedsim.participation.simulator import pack_cohort_bits
 from fedsim.run_folder.metadata import METADATA_ERRORS
@@ -138,7 +137,6 @@ class Deployment:
             "hash": scenario_hash(scenario),
             "scenario": {key: sections[key] for key in ("seed", "strategy", "participation")},
             "app": app,
-            SAMPLING_VARIANCE: True,
         }
         if scenario.server.average_rounds is not None:
             settings["scenario"]["server"] = {"average_rounds": scenario.server.average_rounds}
@@ -161,8 +159,6 @@ class Deployment:
         with _reading(file):
             saved = DEPLOYMENT_FORMAT.upgrade(json.loads(file.read_bytes()), file)
             self.settings["run"] = saved["run"]
-            # A deployment of release 0.5 keeps its state and its columns.
-            self.settings[SAMPLING_VARIANCE] = bool(saved.get(SAMPLING_VARIANCE))
             lines = list(describe_scenario_differences(saved["app"], self.settings["app"]))
             # The hash ignores keys that a later release adds, and covers the content of plugins.
             if saved["hash"] != self.settings["hash"]:

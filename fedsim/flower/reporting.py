@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 from flwr.app import MetricRecord
 
-from fedsim.core import Rule
 from fedsim.core.contracts import Parameters, PeerRule
 from fedsim.core.run_files import SPOOL_FILE
 from fedsim.core.strategy_traits import read_traits
@@ -23,11 +22,12 @@ from fedsim.engine.run.run_description import summarize_timing
 from fedsim.flower.deployment import Deployment
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.declarations import record_declarations
+from fedsim.metrics.doubts import PROBE_MEASURES
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
-from fedsim.metrics.sampling_summary import summarize_estimates
+from fedsim.metrics.sampling_summary import summarize_without_estimate
 from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.models import hash_params
@@ -35,27 +35,22 @@ from fedsim.run_folder.formats.rounds import read_columns, read_round_events
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.scenario.plugins import build_run_catalog
 from fedsim.server.base import RoundResult
-from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.store.service_sink import check_service_token
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
 COLUMNS = ("round", "cohort_size", "empty_round", "num_invited", "num_crashed", "update_norm")
 EVALUATION_PREFIXES = ("test_", "latest_test_", "evaluate.", "server.")
+NO_DESIGN = f"fedsim does not know how real nodes come and go; in a replay, {PROBE_MEASURES}"
 MAX_METRICS = 500
 """The number of names that are recorded for each of training, client evaluation and server evaluation."""
 
 
 class Reporter:
-    """Records the rounds after a deployment's last finished one.
+    """Records the rounds after a deployment's last finished one."""
 
-    `variance` is the step that estimates `sampling_variance`, or the reason why none does.
-    """
-
-    def __init__(
-        self, deployment: Deployment, num_rounds: int, variance: EstimateSamplingVariance | str | None = None
-    ) -> None:
-        self._variance = variance
+    def __init__(self, deployment: Deployment, num_rounds: int) -> None:
+        self._has_own_variance = False
         path = deployment.path
         scenario = deployment.scenario
         settings = deployment.settings
@@ -165,22 +160,15 @@ class Reporter:
         }
         if outcome.cohort_sum is not None:
             values["update_variance"] = measure_update_variance(outcome, size)
-        if SAMPLING_VARIANCE in outcome.diagnostics.values:
-            # The rule's own metric of that name wins.
-            self._variance = None
-        if self._variance is not None and SAMPLING_VARIANCE in outcome.reports:
-            values |= outcome.reports[SAMPLING_VARIANCE].to_metrics()
+        self._has_own_variance |= SAMPLING_VARIANCE in outcome.diagnostics.values
         return {**values, **outcome.diagnostics.values}
 
     def _summarize_variance(self) -> Summary:
-        if self._variance is None:
-            return {}
-        if isinstance(self._variance, str):
-            return {SAMPLING_VARIANCE: {"missing": self._variance}}
-        (estimates,) = read_columns(self.deployment.path, SAMPLING_VARIANCE)
         rule = self.deployment.scenario.strategy
-        assert isinstance(rule, Rule), "only a rule has a plan for the variance"
-        return {SAMPLING_VARIANCE: summarize_estimates(estimates, rule, self._variance.assumption)}
+        if self._has_own_variance or isinstance(rule, PeerRule) or not self._catalog.is_built_in(SAMPLING_VARIANCE):
+            return {}
+        (stored,) = read_columns(self.deployment.path, SAMPLING_VARIANCE)
+        return {SAMPLING_VARIANCE: summarize_without_estimate(stored, rule, NO_DESIGN)}
 
     def close(self, params: Parameters, error: BaseException | None) -> None:
         """Write the summary, and close the sinks."""

@@ -36,7 +36,6 @@ from fedsim.flower.wrappers import NoiseWrapper, find_callers
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.server.base import RoundResult, ServerState
 from fedsim.server.model_average import move_average
-from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.system.terminal import escape_control_characters
 
 CONNECTION_WAIT_S = 3.0
@@ -102,8 +101,8 @@ class DeployedStrategy(Strategy):
         """Set `state` and `_stored` to their values before round 1, and return the model of round 0."""
 
     @abstractmethod
-    def _prepare_folder(self, deployment: Deployment) -> EstimateSamplingVariance | str | None:
-        """Begin a new deployment, and return the step that estimates `sampling_variance` or why none does."""
+    def _prepare_folder(self, deployment: Deployment) -> None:
+        """Begin a new deployment, or read what a saved one needs beside its state."""
 
     @abstractmethod
     def _adopt(self, arrays: ArrayRecord) -> None:
@@ -217,13 +216,13 @@ class DeployedStrategy(Strategy):
             folder = lock_folder(self._saving.out)
             stack.callback(folder.release)
             deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app, self._average)
-            variance = self._prepare_folder(deployment)
+            self._prepare_folder(deployment)
             self.state = deployment.load(self._state, self._roster, self._stored)
             if num_rounds < deployment.rounds:
                 text = f"{folder.path} already has {deployment.rounds} rounds; ask for at least as many"
                 raise ScenarioError(f"num_rounds: is {num_rounds}, but {text}")
             self._has_trained = bool(deployment.last_seen.any())
-            self._reporter = reporter = Reporter(deployment, num_rounds, variance)
+            self._reporter = reporter = Reporter(deployment, num_rounds)
             stack.callback(setattr, self, "_reporter", None)
             stack.push(lambda kind, error, trace: reporter.close(self._result, error))
             if reporter.lost_rows:

@@ -18,13 +18,9 @@ from fedsim.flower.replies import ClientUpdate
 from fedsim.flower.rounds import DeployedStrategy
 from fedsim.flower.updates import StoredUpdates
 from fedsim.flower.wrappers import NoiseWrapper
-from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.scenario.plugins import build_run_catalog
 from fedsim.server.base import RoundResult
-from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.strategy import RuleStrategy
-from fedsim.server.variance_plan import guess_design, plan_estimate
 
 
 class ServerAppStrategy(DeployedStrategy, RuleStrategy):
@@ -54,25 +50,9 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
         self._start_from(self._model.adopt(arrays))
         return arrays
 
-    def _prepare_folder(self, deployment: Deployment) -> EstimateSamplingVariance | str | None:
-        self.steps = tuple(step for step in self.steps if not isinstance(step, EstimateSamplingVariance))
-        variance = None
-        catalog = build_run_catalog(deployment.scenario)
-        if deployment.settings[SAMPLING_VARIANCE] and catalog.is_built_in(SAMPLING_VARIANCE):
-            population = replace(self.population, layout=self.layout)
-            nobody = self._add_context(self._state, Cohort(1, np.zeros(0, np.int64)))
-            # If the server asks everybody, only the nodes' own absences vary the cohort.
-            is_sampled = population.probabilities is not None and bool((population.probabilities < 1).any())
-            participation = deployment.scenario.participation if is_sampled else None
-            # Real nodes declare nothing about their absences, so the summary marks the estimate.
-            design = guess_design(population, participation)
-            variance = plan_estimate(self.rule, nobody.server.params.copy(), population, design, nobody)
-        if isinstance(variance, EstimateSamplingVariance):
-            self.steps = (*self.steps, variance)
-        self._start_from(self._state.params)
+    def _prepare_folder(self, deployment: Deployment) -> None:
         if deployment.is_new:
             deployment.begin(self._model.to_arrays(self._state.params))
-        return variance
 
     def _start_from(self, params: Parameters) -> None:
         """Set the state before round 1. The rule starts from float32, but the model keeps its precision."""

@@ -28,6 +28,7 @@ REMEMBERED = (
     "who takes part depends on the earlier rounds, which also shape this method's updates, so the participants are no "
     "fair sample of all clients"
 )
+PROBE_MEASURES = "`probe` measures the update's error instead"
 SAME_PHASE = "the probe draws all cohorts at one point of the cycle, so it counts their change over time as bias"
 UNPLANNED_FAILURES = "clients failed, and the sampling design knows only the failures of `faults`"
 IGNORED_WAITING = (
@@ -83,4 +84,4 @@ def is_held_out_score(metric: str) -> bool:
 
 def suggest_probe(doubt: str, rounds: int) -> str:
     """Add the line that turns the probe on, for about twenty of a run's rounds."""
-    return f"{doubt}; for a measurement, add `probe: {{every: {max(1, rounds // 20)}}}` to the scenario"
+    return f"{doubt}; {PROBE_MEASURES}: add `probe: {{every: {max(1, rounds // 20)}}}` to the scenario"

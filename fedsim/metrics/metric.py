@@ -79,7 +79,7 @@ FACTS: Mapping[Fact, str] = {
     "attack": "`attack`",
     "backdoor": "`attack.kind: backdoor`",
     "robust": "a robust rule",
-    "sampling": "a global model (not gossip)",
+    "sampling": "a linear rule, and cohorts whose sampling design is known",
     "isolation": "gossip",
     "shares": "a global model, or synchronous gossip of at most 1,000 clients without a custom average",
     "groups": "`groups`",

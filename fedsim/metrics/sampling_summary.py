@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import Rule
+from fedsim.core import Rule, Strategy
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Ids, Vector
@@ -28,12 +28,17 @@ from fedsim.metrics.summary_types import Summary
 
 _SCHEDULES = create_lazy_catalog("fedsim.optimizers.schedules", "kind")
 
-UNDECLARED = "fedsim does not know how the clients were drawn, so the true variance can be many times larger or smaller"
+UNDECLARED = "fedsim does not know how the clients were drawn"
 
 
-def summarize_estimates(
-    values: Mapping[int, float], rule: Rule, assumes: str, doubt: str | None = UNDECLARED
-) -> dict[str, Any]:
+def summarize_without_estimate(stored: Mapping[int, float], strategy: Strategy, reason: str) -> dict[str, Any]:
+    """Return the section of a run that estimates nothing. A resumed run or a branch may have `stored` values."""
+    if not stored or strategy.rule is None:
+        return {"missing": reason}
+    return summarize_estimates(stored, strategy.rule, "a sampling design", reason)
+
+
+def summarize_estimates(values: Mapping[int, float], rule: Rule, assumes: str, doubt: str | None) -> dict[str, Any]:
     """Return the section of a run with these estimates by round. A `doubt` marks them."""
     if not values:
         return {"missing": "no round had enough participants for an estimate"}

@@ -129,11 +129,6 @@ def has_independent_rounds(process: ParticipationProcess, rounds: int) -> bool:
     return excess**2 <= 16 * variance
 
 
-def declare_observed_rates(num_clients: int) -> SamplingDesign:
-    """Return the design of independent clients whose probabilities are unknown."""
-    return SamplingDesign(None, np.broadcast_to(INDEPENDENT, num_clients))
-
-
 def thin(design: SamplingDesign, chances: Vector | float) -> SamplingDesign:
     """Keep each drawn client with its chance, independently."""
     return design if design.probabilities is None else replace(design, probabilities=design.probabilities * chances)

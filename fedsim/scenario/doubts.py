@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fedsim.core.config.serialization import serialize_config_value
-from fedsim.metrics.doubts import suggest_probe
+from fedsim.metrics.doubts import PROBE_MEASURES, suggest_probe
 from fedsim.metrics.setting_doubts import MEMORYLESS, doubt_variance, may_link_rounds
 from fedsim.participation import Participation
 from fedsim.participation.processes.cyclic import Cyclic
@@ -51,9 +51,9 @@ def mark_probed_rules(
 
 
 def add_remedy(doubt: str, scenario: Scenario) -> str:
-    """Suggest the probe, if the scenario lacks it and can have it."""
+    """Point to the probe, if the scenario can have it."""
     if scenario.probe is not None:
-        return doubt
+        return f"{doubt}; {PROBE_MEASURES}"
     probe = ProbeConfig(every=1)
     sections = {**vars(scenario), "participation": scenario.effective_participation, "probe": probe}
     problems = [*check_needs(sections, per_strategy=False), *check_strategy_supports_probe(probe, scenario.strategy)]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Collection, Container, Mapping, Sequence
+from dataclasses import is_dataclass
 
+from fedsim.core import LocalTrainingConfig
 from fedsim.plugins.typo_suggestions import did_you_mean
-from fedsim.scenario.config_types import map_option_names_to_dotted_keys
+from fedsim.scenario.config_types import ConfigKeySpec, get_config_keys, map_option_names_to_dotted_keys
 
 _USUAL_NAMES = {
     "learning_rate": ("lr", "server_lr"),
@@ -37,6 +39,11 @@ _NAMES_WITHIN_A_SECTION = {
     "weights": "class_weights",
 }
 """These names are keys of other sections, so they count as synonyms only where the right key is allowed."""
+_SERVER_KEYS = {
+    **dict.fromkeys(("lr", "learning_rate", "step_size", "eta", "rate"), "server_lr"),
+    "schedule": "server_schedule",
+    "weight_decay": "server_weight_decay",
+}
 
 
 def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, str]) -> str:
@@ -50,6 +57,24 @@ def suggest_synonym(name: str, known: Container[str], elsewhere: Mapping[str, st
     synonyms = _USUAL_NAMES.get(name.lower().replace("-", "_"), ())
     keys = [key for key in synonyms if key in known] or [elsewhere[key] for key in synonyms if key in elsewhere]
     return f"; did you mean {keys[0]!r}?" if keys else ""
+
+
+def suggest_server_key(name: str, known: Mapping[str, ConfigKeySpec], path: Sequence[str]) -> str:
+    """Return a hint for a key of the server's step that stands at the wrong level, where the client's would mislead."""
+    of_rule = _SERVER_KEYS.get(name.removeprefix("server_"))
+    if tuple(path[-1:]) == ("server_optimizer",):
+        return f"; did you mean {'.'.join((*path[:-1], of_rule))!r}?" if of_rule else ""
+    if "server_optimizer" not in known:
+        return ""
+    default = known["server_optimizer"].default
+    if is_dataclass(default) and name in get_config_keys(type(default)):
+        return f"; did you mean {'.'.join((*path, 'server_optimizer', name))!r}?"
+    for_clients = f", or 'client.{name}' for the clients" if name in get_config_keys(LocalTrainingConfig) else ""
+    if of_rule and for_clients:
+        return f"; did you mean {of_rule!r}{for_clients}?"
+    if name in ("momentum", "nesterov"):
+        return f"; did you mean 'server_optimizer: {{{name}: ...}}'{for_clients}?"
+    return ""
 
 
 def suggest_scenario_key(name: str, known: Collection[str], root: type) -> str:

@@ -13,7 +13,7 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.key_aliases import ALIASES
 from fedsim.core.strategy_traits import read_traits
 from fedsim.scenario.changes import format_node, is_overridden, list_leaves, record_overrides
-from fedsim.scenario.checks.compare_entries import remove_scenario_sections
+from fedsim.scenario.checks.compare_entries import expand_bare_names, remove_scenario_sections
 from fedsim.scenario.checks.idle_settings import explain_replacement_by_groups
 from fedsim.scenario.error_messages import escape_control_characters
 from fedsim.scenario.group_names import find_null_groups
@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 
 Command = Literal["run", "compare", "sweep", "phase"]
 _IGNORED_SECTIONS = {
-    "run": ("compare", "across", "tune", "seeds"),
+    "run": ("across", "tune"),
     "sweep": ("compare", "across", "tune", "seeds"),
     "phase": ("across", "tune", "seeds"),
 }
@@ -134,7 +134,7 @@ def _describe(change: Change, places: Sequence[str] = ()) -> Problem:
         "kept": f"was written for another choice, and is kept for {cause}; set it there to confirm or change it",
     }[change.fate]
     if not change.expected and change.path[0] == "strategy" and places and places[0].startswith("entry"):
-        text += "; an entry that names its strategy inherits nothing from `strategy`, so set the option in the entry"
+        text += "; only a bare name that no other entry has inherits from `strategy`, so set the option in the entry"
     return build_error_at_location(change.location, ".".join(change.path), f"{change.value} {text}")
 
 
@@ -183,7 +183,8 @@ def _list_entries(scenario: Scenario) -> Iterator[tuple[str, MappingNode, Histor
     listed = find_yaml_node_at_path(origin.tree, ["compare"])
     variants = {variant.position: variant for variant in origin.variants}
     rules = iter(scenario.compare or ())
-    for position, node in enumerate(listed.items if isinstance(listed, ListNode) else ()):
+    items = expand_bare_names(origin.tree, listed) if isinstance(listed, ListNode) else ()
+    for position, node in enumerate(items):
         if position in variants:
             own = _get_origin(variants[position].scenario)
             yield variants[position].name, own.tree, own.history

@@ -42,7 +42,7 @@ from fedsim.scenario.error_messages import (
     get_annotation_length_limits,
     join_with_or,
 )
-from fedsim.scenario.key_hints import suggest_synonym
+from fedsim.scenario.key_hints import suggest_server_key, suggest_synonym
 from fedsim.scenario.yaml_tree import (
     ListNode,
     MappingEntry,
@@ -307,11 +307,14 @@ def _suggest_for_unknown_key(
         return "; `extends` works only at the top of a scenario file, not as an override"
     if (spelling := resolve_field_name(name, known)) != name:
         return f"; it is another spelling of {spelling!r}, which is also given"
+    if hint := suggest_server_key(name, known, path):
+        return hint
     choices = [tag for tag, cls in others.items() if name in get_config_keys(cls)]
     if choices:
         return f"; it is an option of {join_with_or(choices)}"
-    # The options of a schedule or a loss are no misplaced keys of another section.
-    if tuple(path[-2:]) in (("client", "schedule"), ("task", "loss")):
+    # The options of a schedule, a loss or a server optimizer are no misplaced keys of another section.
+    is_of_server = "server_optimizer" in path[-1:] or "server_schedule" in path[-1:]
+    if is_of_server or tuple(path[-2:]) in (("client", "schedule"), ("task", "loss")):
         elsewhere = "; did you mean 'task.ignore_index'?" if name == "ignore_index" else ""
         hint = suggest_synonym(name, known, {}) or did_you_mean(name, known) or elsewhere
         return hint or f" (allowed here: {', '.join(known)})"

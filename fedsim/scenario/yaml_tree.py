@@ -203,10 +203,23 @@ def _get_scalar_values_by_key(node: MappingNode) -> dict[str, Any]:
 
 
 def expand_scenario_shorthands(tree: MappingNode, annotation: Any, folder: str) -> MappingNode:
-    """Expand all shorthands such as `strategy: fedavg` in a parsed scenario into mappings."""
+    """Expand all shorthands such as `strategy: fedavg` in a parsed scenario into mappings.
+
+    A bare name under `compare:` stays, because it may inherit options, which a mapping does not.
+    """
     expanded = _expand_shorthands_recursively(tree, annotation, folder)
     assert isinstance(expanded, MappingNode), "a mapping stays a mapping"
-    return expanded
+    before, after = (find_yaml_node_at_path(root, ("compare",)) for root in (tree, expanded))
+    if not isinstance(before, ListNode) or not isinstance(after, ListNode):
+        return expanded
+    items = tuple(old if is_bare_name(old) else new for old, new in zip(before.items, after.items, strict=True))
+    listed = MappingEntry(expanded.entries["compare"].key_location, ListNode(items, after.location))
+    return MappingNode({**expanded.entries, "compare": listed}, expanded.location)
+
+
+def is_bare_name(node: Node | None) -> bool:
+    """Return whether a value is only a name, such as `fedavg`."""
+    return isinstance(node, ScalarNode) and isinstance(node.value, str) and node.value.isidentifier()
 
 
 def _expand_shorthands_recursively(node: Node, annotation: Any, folder: str) -> Node:

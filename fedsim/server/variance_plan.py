@@ -9,11 +9,7 @@ import numpy as np
 from fedsim.core import Cohort, Population, Rule
 from fedsim.core.contracts import Parameters
 from fedsim.core.update_form import classify_update
-from fedsim.participation.cohort_resampling import get_uniform_cohort_size
-from fedsim.participation.config import Participation
-from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.sampling_design import SamplingDesign, declare_observed_rates
-from fedsim.participation.selector import Selection
+from fedsim.participation.sampling_design import SamplingDesign
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 
 
@@ -60,22 +56,3 @@ def _describe(design: SamplingDesign, population: Population) -> str:
     if p is not None and (population.has_independent_participation or p.min() == 1):
         return "independent participation"
     return f"treats clients as independent, at their {rates} rates"
-
-
-def guess_design(population: Population, participation: Participation | None) -> SamplingDesign:
-    """Return a stand-in for a design that nobody declared. Without `participation`, the rates count as unknown."""
-    p = population.probabilities
-    count = population.num_clients
-    design = replace(declare_observed_rates(count), limit=_find_size_limit(participation))
-    if p is None or participation is None:
-        return design
-    size = get_uniform_cohort_size(participation, count) if p.min() == p.max() else None
-    return replace(design if size is None else SamplingDesign.uniform(size, count), probabilities=p)
-
-
-def _find_size_limit(participation: Participation | None) -> int | None:
-    selection = participation and participation.select
-    if isinstance(selection, Selection):
-        # A selector that knows its chances draws each client independently.
-        return None if getattr(selection, "knows_chances", False) else selection.size
-    return participation.size if isinstance(participation, Uniform) and participation.modulate is None else None

@@ -263,7 +263,7 @@ class RunList:
         metrics = metrics[:MAX_METRIC_COLUMNS]
         if SAMPLING_VARIANCE in metrics and "objective_tv" in table_metrics:
             metrics.append("objective_tv")
-        metrics += self._listed_runs.list_update_error(metrics)
+        metrics += self._listed_runs.list_update_error()
         return [*keys, *(METRIC_PREFIX + name for name in (*metrics, *headlines))]
 
     def _list_settings(self) -> list[dict[str, Any]]:

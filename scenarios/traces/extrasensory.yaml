@@ -33,6 +33,7 @@ participation:
   round_s: 1800
 server: {average_rounds: 48}  # The result is an average over one day of models.
 evaluate: {every: 24}
+probe: {every: 18, draws: 50, family: [fedavg]}  # On a log, only the probe shows how much the updates vary.
 strategy: {name: fedavg, weights: uniform}
 compare: [{name: fedavg, weights: uniform}, fedstale_recent]
 seeds: 5

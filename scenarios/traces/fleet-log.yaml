@@ -16,6 +16,7 @@ participation:
   dropouts: true  # A van that leaves during a round does not reply.
 server: {average_rounds: 48}  # The result is an average over about one day of models.
 evaluate: {every: 20}
+probe: {every: 20, draws: 50, family: [fedavg]}  # On a log, only the probe shows how much the updates vary.
 compare:
   - {name: fedavg, weights: uniform}
   - fedvarp

@@ -26,7 +26,6 @@ class FedNTD(LogitObjective):
 
     paper_name: ClassVar[str] = "FedNTD"
     privacy_kinds = ("dp_sgd", "local", "central")
-    _min_classes: ClassVar[int] = 3
 
     name: Literal["fedntd"] = "fedntd"
     beta: Annotated[float, Ge(0)] = 1.0

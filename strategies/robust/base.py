@@ -82,6 +82,8 @@ class RobustRule(Rule[RobustState]):
     tolerates_non_finite: ClassVar[bool] = True
     uses_f: ClassVar[bool] = False
     """Whether the rule needs the option `f`."""
+    averages_without_f: ClassVar[bool] = False
+    """Whether the rule is the plain mean at `f: 0`."""
     keeps_previous: ClassVar[bool] = False
     """Whether `aggregate` gets the previous update."""
 

@@ -26,6 +26,7 @@ class Bulyan(RobustRule):
 
     paper_name: ClassVar[str] = "Bulyan"
     uses_f: ClassVar[bool] = True
+    averages_without_f: ClassVar[bool] = True
     privacy_kinds = ("dp_sgd", "local")
 
     name: Literal["bulyan"] = "bulyan"

@@ -27,6 +27,10 @@ class MultiKrum(RobustRule):
     keep: Annotated[int, Ge(1)] | None = None
     """The number of rows to average. The default is n - f. A round with fewer rows is skipped."""
 
+    @property
+    def averages_without_f(self) -> bool:  # type: ignore[override]  # It depends on an option.
+        return self.keep is None
+
     def count_required_rows(self, f: int) -> int:
         """Return 2f + 3, or `keep` if that is more."""
         return max(2 * f + 3, self.keep or 0)

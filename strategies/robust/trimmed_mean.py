@@ -26,6 +26,7 @@ class TrimmedMean(RobustRule):
 
     paper_name: ClassVar[str] = "Trimmed mean"
     uses_f: ClassVar[bool] = True
+    averages_without_f: ClassVar[bool] = True
     privacy_kinds = ("dp_sgd", "local")
 
     name: Literal["trimmed_mean"] = "trimmed_mean"

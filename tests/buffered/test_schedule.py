@@ -201,7 +201,7 @@ TRACE = {"kind": "trace", "file": "trace.csv", "round_s": 60}
         (scenario(participation=TRACE), 0, "participation.round_s"),
         (scenario(participation=TRACE, server={"round_s": 60}), 0, None),
         (scenario(server={"arrivals": [[[0, 0]]]}, rounds=1, devices={"deadline_s": 1e-9}), 0, "devices.deadline_s"),
-        (scenario(server={"kind": "rounds"}), 0, "strategy.name"),
+        (scenario(server={"kind": "rounds"}, strategy={"name": "ca2fl"}), 0, "strategy.name"),
     ],
 )
 def test_validate_reports_settings_that_do_not_fit_the_server(settings, code, key, tmp_path, capsys):

@@ -1,5 +1,7 @@
 """A Flower deployment that a release saved opens and continues."""
 
+import json
+
 import numpy as np
 import pytest
 
@@ -28,5 +30,8 @@ def test_a_stored_deployment_continues_to_the_result_of_its_release(release, rul
     assert read_cohorts(folder) == read_cohorts(longer)
     expected, found = read_rounds_csv(longer), read_rounds_csv(folder)
     for column in expected.columns:
-        if column not in METRICS or METRICS[column].reproducible:
+        if column == "sampling_variance":
+            np.testing.assert_array_equal(found[column], expected[column].where(expected["round"] <= ROUNDS))
+            assert json.loads((folder / "summary.json").read_text())[column]["unreliable"]
+        elif column not in METRICS or METRICS[column].reproducible:
             np.testing.assert_allclose(found[column], expected[column], rtol=1e-12, err_msg=column)

@@ -24,7 +24,7 @@ from fedsim.store.database import Store
 from tests.compat import predictions
 from tests.compat.freeze import RELEASES, list_releases
 from tests.compat.lasting_worker import get_lasting_worker
-from tests.compat.write_files import MORE_ROUNDS, RUNS, TOKEN, fingerprint
+from tests.compat.write_files import MORE_ROUNDS, ROUNDS, RUNS, TOKEN, fingerprint
 from tests.fork_servers import call_in_process
 from tests.service.conftest import AccessRules, listening
 
@@ -184,6 +184,9 @@ def check_databases():
         assert events[0].values == {"train_loss": 0.5}
 
 
+VARIANCE = "sampling_variance"
+
+
 def is_affected(release, last):
     return last is not None and VERSIONS.index(release) <= VERSIONS.index(last)
 
@@ -225,6 +228,12 @@ def compare_with_release(release, folder, longer):
             np.testing.assert_allclose(found[key], expected[key], tolerance, tolerance, err_msg=key)
     if is_latest:
         expected, found = read_rounds_csv(longer), read_rounds_csv(folder)
+        section = fedsim.open_run(folder).summary.get(VARIANCE, {})
+        if VARIANCE in expected and (VARIANCE not in found or found[VARIANCE].iloc[ROUNDS:].isna().all()):
+            # The stored guesses keep their mark, and no new one follows.
+            assert expected[VARIANCE].iloc[ROUNDS:].isna().all() or "unreliable" in section
+            expected.loc[ROUNDS:, VARIANCE] = np.nan
+            found = found.reindex(columns=expected.columns)
         for column in (column for column in expected.columns[1:] if METRICS[column].reproducible):
             np.testing.assert_allclose(found[column], expected[column], tolerance, tolerance, err_msg=column)
 

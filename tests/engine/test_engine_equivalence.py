@@ -38,7 +38,7 @@ CASES: dict[str, dict[str, Any]] = {
     **{
         name: {"strategy": {"name": name, **REQUIRED_OPTIONS.get(name, {})}}
         for name, kind in strategies.get_catalog().items()
-        if issubclass(kind, Rule)
+        if issubclass(kind, Rule) and name != "fedbuff"
     },
     "scaffnew": {"strategy": {"name": "scaffnew"}, **EVERYBODY, "faults": None, "on_client_error": "fail"},
     "focus": {"strategy": {"name": "focus"}, "client": {"local_epochs": 1, "batch_size": 8, "lr": 0.01}},

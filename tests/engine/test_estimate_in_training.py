@@ -11,7 +11,7 @@ import fedsim
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import read_run_folders
 from fedsim.engine.experiment import build_experiment
-from fedsim.engine.experiment.sampling_variance import find_design_doubt, mark_probe
+from fedsim.engine.experiment.sampling_variance import mark_probe
 from fedsim.metrics.doubts import REMEMBERED
 from fedsim.participation import SamplingDesign, processes
 from fedsim.run_folder.reader import read_folder
@@ -125,7 +125,8 @@ def test_an_unmarked_variance_is_near_the_oracle(kind, rule, tmp_path):
             assert not runs.probed
         else:
             updates = np.array([*replay(runs, RULES[rule], Server(centers, lr))])
-            truths = dict.fromkeys((FREE, PROBED), np.square(updates - updates.mean(axis=0)).sum(axis=1))
+            metrics = (FREE, PROBED) if kind in ("markov", "cyclic") else (PROBED,)
+            truths = dict.fromkeys(metrics, np.square(updates - updates.mean(axis=0)).sum(axis=1))
         for metric, truth in truths.items():
             assert not runs.find_doubts(metric)
             rounds, values = read(runs, metric)
@@ -149,9 +150,10 @@ def test_unmarked_bias_and_variance_add_up_to_the_update_error(kind, rule, tmp_p
 @pytest.mark.parametrize(
     ("kind", "rule"), in_gate(sorted({*CASES} - {*TRUSTED}), ("trace", "fedstale_recent"), ("turns", "fedavg"))
 )
-def test_all_other_variances_are_marked(kind, rule, tmp_path):
+def test_all_other_variances_are_marked_or_absent(kind, rule, tmp_path):
     runs = train(tmp_path, kind, RULES[rule], describe_quadratics(CENTERS, 0.05), 4)
-    assert all(runs.find_doubts(metric) for metric in (FREE, PROBED, "probe_bias2.this", "probe_variance.fedvarp"))
+    assert "missing" in runs.runs[0].get_summary_section(FREE)
+    assert all(runs.find_doubts(metric) for metric in (PROBED, "probe_bias2.this", "probe_variance.fedvarp"))
 
 
 @pytest.mark.parametrize(
@@ -214,7 +216,7 @@ MARKS = [
 @pytest.mark.parametrize(("changes", "is_marked"), MARKS)
 def test_lasting_cohorts_mark_a_method_that_remembers(changes, is_marked):
     experiment = build_experiment(from_dict(TOY | changes | {"rounds": 100}))
-    doubt = find_design_doubt(experiment) or ""
+    doubt = experiment.sampling_variance if isinstance(experiment.sampling_variance, str) else ""
     assert bool(mark_probe(experiment, ["this"])) == is_marked
     assert doubt.startswith(REMEMBERED) if is_marked else not doubt
     assert ("`probe: {every: 5}`" in doubt) == (is_marked and "uplink" not in changes)

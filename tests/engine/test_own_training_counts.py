@@ -149,3 +149,22 @@ def test_a_buffer_may_be_infinite_until_the_first_client_trains(run, keys):
     done = run(Lowest(), rounds=3, participation={"kind": "schedule", "cohorts": [[], [0], [1]]}, **keys)
     assert done.status == "completed"
     assert np.isfinite(np.load(done.folder / "params.npz")["lowest"])
+
+
+class Distilled(torch.nn.Module):
+    def __init__(self, rate):
+        super().__init__()
+        self.rate = rate
+        self.student = torch.nn.Linear(4, 3)
+        self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+
+    def forward(self, x):
+        if self.training and self.rate:
+            self.teacher.weight.data.lerp_(self.student.weight.data, self.rate)
+        return self.student(x) + self.teacher(x)
+
+
+def test_a_frozen_teacher_that_follows_its_student_is_refused(run):
+    with pytest.raises(ScenarioError, match=r"teacher\.weight"):
+        run(Distilled(0.01))
+    assert run(Distilled(0), overwrite=True).status == "completed"

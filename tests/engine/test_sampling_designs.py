@@ -1,4 +1,4 @@
-"""Whatever decides who takes part, `sampling_variance` is near the truth or marked as unreliable."""
+"""Whatever decides who takes part, `sampling_variance` is near the truth, marked as unreliable, or absent."""
 
 from dataclasses import fields, replace
 from functools import partial
@@ -39,7 +39,7 @@ SPEEDS = [9.0, 5.0, 4.5, 3.0, 20.0, 6.0, 7.0, 0.5] * (N // 8)
 @pytest.fixture(autouse=True)
 def _ignore_what_rules_remember(monkeypatch):
     """These tests fix the stored updates. `test_estimate_in_training.py` lets them follow the cohorts."""
-    monkeypatch.setattr("fedsim.engine.experiment.sampling_variance.doubt_variance", lambda settings: None)
+    monkeypatch.setattr("fedsim.engine.experiment.variance_estimate.doubt_variance", lambda settings: None)
 
 
 @pytest.fixture(autouse=True)
@@ -222,8 +222,18 @@ DOUBTFUL = {
 
 
 @pytest.mark.parametrize("changes", DOUBTFUL.values(), ids=DOUBTFUL)
-def test_a_run_marks_what_its_design_does_not_cover(changes, tmp_path):
-    assert "unreliable" in fedsim.run(merge(TOY, changes), out=tmp_path / "run").summary[NAME]
+def test_a_run_marks_or_omits_what_its_design_does_not_cover(changes, tmp_path):
+    run = fedsim.run(merge(TOY, changes), out=tmp_path / "run")
+    shows_in_the_rounds = changes in (DOUBTFUL["small cohorts"], DOUBTFUL["undeclared failures"])
+    assert ("unreliable" if shows_in_the_rounds else "missing") in run.summary[NAME]
+    assert (NAME in (run.folder / "rounds.csv").read_text()) == shows_in_the_rounds
+
+
+def test_groups_that_take_turns_get_no_guess_but_a_hint_at_the_probe(tmp_path):
+    turns = {"kind": "schedule", "cohorts": [[*range(6)], [*range(6, 12)]]}
+    run = fedsim.run(TOY, participation=turns, out=tmp_path / "run")
+    assert "`probe`" in run.summary[NAME]["missing"]
+    assert NAME not in {*run.final, *run.rounds["metric"]}
 
 
 class Undeclared:
@@ -257,9 +267,8 @@ class Changed(BernoulliProcess):
 @pytest.mark.parametrize("plugin", ["Undeclared", "Declared", "OwnOption", "Changed"])
 def test_a_plugin_is_trusted_only_with_its_own_declaration(plugin, tmp_path):
     run = fedsim.run(TOY | {"participation": {"kind": f"{__name__}:{plugin}"}}, out=tmp_path / "run")
-    assert (
-        ("unreliable" not in run.summary[NAME]) == ("uniform" in run.summary[NAME]["assumes"]) == (plugin == "Declared")
-    )
+    section = run.summary[NAME]
+    assert ("missing" not in section) == ("uniform" in section.get("assumes", "")) == (plugin == "Declared")
 
 
 def test_a_design_for_other_clients_is_rejected(tmp_path):

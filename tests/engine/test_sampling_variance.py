@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations, product
 from math import comb, prod
 
@@ -20,7 +20,7 @@ from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.sampling_design import SamplingDesign, get_design, thin
 from fedsim.server.strategy import RuleStrategy
-from fedsim.server.variance_plan import guess_design, plan_estimate
+from fedsim.server.variance_plan import plan_estimate
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -79,7 +79,11 @@ class Server:
         weights = weights if held_out is None else weights * ~held_out
         population = Population(np.ones(N, np.int64), weights / weights.sum(), p, held_out=held_out)
         params = np.zeros(SIZE, np.float32)
-        design = participation if isinstance(participation, SamplingDesign) else guess_design(population, participation)
+        design = participation
+        if isinstance(participation, Uniform):
+            design = replace(SamplingDesign.uniform(participation.size, N), probabilities=p)
+        elif not isinstance(participation, SamplingDesign):
+            design = SamplingDesign.independent(p)
         step = plan_estimate(rule, params, population, design, Cohort(1, np.zeros(0, np.int64)))
         self.strategy = RuleStrategy(rule, population, lambda _: self.invited, 1, steps=[step], learning_rates=rates)
         self.strategy.initialize_state(params)
@@ -290,16 +294,16 @@ def test_a_selected_cohort_gives_a_sum_the_variance_of_the_equal_mean():
 
 
 @pytest.mark.parametrize(
-    ("participation", "is_marked"),
+    ("participation", "is_missing"),
     [
         ({"kind": "markov", "probabilities": 0.8}, False),
         ({"kind": "bernoulli", "probabilities": 0.7, "modulate": {"kind": "sine"}}, True),
         ({"kind": "all_of", "processes": [{"kind": "full"}, {"kind": "outage"}]}, True),
     ],
 )
-def test_correlated_absences_are_marked(participation, is_marked, tmp_path):
+def test_correlated_absences_have_no_estimate(participation, is_missing, tmp_path):
     run = fedsim.run(TOY | {"participation": participation}, out=tmp_path / "run")
-    assert ("unreliable" in run.summary[NAME]) == is_marked
+    assert ("missing" in run.summary[NAME]) == is_missing
 
 
 def read(run):
@@ -317,18 +321,14 @@ def test_worker_processes_give_the_same_bits(two_hosts, tmp_path):
     assert serial.min() > 0
 
 
-def test_empty_and_single_rounds_and_observed_rates(tmp_path):
-    schedule = {"kind": "schedule", "cohorts": [[0, 1], [], [2], [0, 2]]}
-    fixed = {"name": "fedavg", "normalise": "population", "server_lr": 0.0}
-    run = fedsim.run(TOY | {"rounds": 4, "participation": schedule, "strategy": fixed}, out=tmp_path / "fixed")
-    squares = ((0.19 * CENTERS / N) ** 2).sum(axis=1)
-    expected = [0.6 * squares[:2].sum(), 0.0, squares[2], 2 / 3 * (squares[0] + squares[2])]
-    assert read(run)[NAME].tolist() == pytest.approx(expected, rel=1e-5)
-    section = run.summary[NAME]
-    assert "observed" in section["assumes"]
-    assert (section["mean"], section["rounds"]) == (pytest.approx(np.mean(expected), rel=1e-5), [1, 4])
-    mean = fedsim.run(TOY | {"rounds": 4, "participation": schedule}, out=tmp_path / "mean")
-    assert read(mean)[NAME].notna().tolist() == [True, False, False, True]
+def test_empty_and_single_rounds(tmp_path):
+    scenario = TOY | {"rounds": 20, "participation": {"kind": "bernoulli", "probabilities": 0.25}}
+    fixed = fedsim.run(scenario, strategy={"name": "fedavg", "normalise": "population"}, out=tmp_path / "fixed")
+    sizes = read(fixed)["cohort_size"]
+    assert {0, 1, 2} <= {*sizes}
+    assert (read(fixed)[NAME] > 0).tolist() == (sizes > 0).tolist()
+    assert read(fixed)[NAME].notna().all()
+    assert read(fedsim.run(scenario, out=tmp_path / "mean"))[NAME].notna().tolist() == (sizes > 1).tolist()
 
 
 def test_the_servers_rate_and_noise_are_left_out(tmp_path):
@@ -381,11 +381,11 @@ def test_a_stop_condition_on_a_missing_estimate_is_rejected(tmp_path):
         fedsim.run(TOY | {"strategy": {"name": "median"}, "stop": {"metric": NAME, "patience": 2}}, out=tmp_path / "r")
 
 
-@pytest.mark.parametrize(("name", "select"), [("fedvarp", None), ("fedau", {"size": 3})])
+@pytest.mark.parametrize("name", ["fedvarp", "fedau"])
 @pytest.mark.slow
-def test_a_resumed_run_continues_its_observed_rates(name, select, tmp_path):
-    schedule = {"kind": "schedule", "cohorts": [[0, 1, 4], [1, 3], [0, 2, 3]], "select": select}
-    scenario = TOY | {"participation": schedule, "strategy": {"name": name}, "checkpoint": {"every": 4}}
+def test_a_resumed_run_continues_its_observed_rates(name, tmp_path):
+    selected = {"kind": "bernoulli", "probabilities": [0.9, 0.8, 0.9, 0.8, 0.9], "select": {"size": 2}}
+    scenario = TOY | {"participation": selected, "strategy": {"name": name}, "checkpoint": {"every": 4}}
     whole = fedsim.run(scenario, out=tmp_path / "whole")
     fedsim.run(scenario, rounds=4, out=tmp_path / "parts")
     resumed = fedsim.resume(tmp_path / "parts", rounds=8)

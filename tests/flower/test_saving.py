@@ -69,11 +69,8 @@ def test_resumed_deployment_equals_an_unbroken_one_and_its_replay(rule, options,
     ages = ["memory_age_mean", "memory_age_max"] if rule in ("fedvarp", "fedstale_recent") else []
     for name in ["cohort_size", "update_variance", *ages]:
         assert read_column(out, name) == pytest.approx(read_column(run.folder, name), abs=1e-5)
-    deployed, replayed = json.loads((out / "summary.json").read_text()), run.summary
-    if rule == "median":
-        assert deployed["sampling_variance"] == replayed["sampling_variance"]
-    elif options.get("probabilities", "estimated") == "estimated":  # Both then use the observed rates.
-        assert deployed["sampling_variance"]["mean"] == pytest.approx(replayed["sampling_variance"]["mean"], rel=1e-4)
+    assert "`probe`" in json.loads((out / "summary.json").read_text())["sampling_variance"]["missing"]
+    assert "sampling_variance" not in (out / "rounds.csv").read_text()
 
 
 def test_no_file_keeps_the_secret_of_an_option_and_the_replay_finds_it(out, tmp_path, monkeypatch):

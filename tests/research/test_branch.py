@@ -293,9 +293,9 @@ def test_bias_and_variance_are_those_of_the_branch_or_marked(train):
 
 @pytest.mark.slow
 def test_the_variance_estimate_forgets_the_parents_cohorts(train):
-    keys = {"strategy.name": "fedau", "participation": {"kind": "schedule", "cohorts": [[0], [1]]}}
-    parent = train(keys | {"participation.select": {"how": "oort", "size": 10}})
-    child = branch(parent, {"participation.cohorts": [[*range(10)]], "rounds": 6})
+    selected = {"kind": "bernoulli", "probabilities": [0.5, 0.6] * 5, "select": {"size": 4}}
+    parent = train({"strategy.name": "fedau", "participation": selected})
+    child = branch(parent, {"participation.probabilities": 1.0, "participation.select.size": 10, "rounds": 6})
     variance = Result(child).read("sampling_variance")
     assert variance[5] == variance[6] == 0 < variance[4]
 

@@ -13,7 +13,6 @@ GOSSIP = "strategy={name: gossip, asynchronous: {%s}}"
 @pytest.mark.parametrize(
     ("key", "setting", "idle", "effective"),
     [
-        ("attack.share", "attack={kind: sign_flip, share: @}", 0.05, 0.06),
         ("attack.rounds", "attack={kind: sign_flip, share: 0.5, rounds: [@, 20]}", 11, 10),
         ("data.partition.share", "data.partition={kind: label_noise, rate: 0.5, share: @}", 0.04, 0.1),
         ("data.partition.share", "data.partition={kind: label_swap, labels: [1, 7], share: @}", 0.04, 0),
@@ -38,8 +37,6 @@ GOSSIP = "strategy={name: gossip, asynchronous: {%s}}"
         ("strategy.server_optimizer.period", "strategy.server_optimizer={kind: amplify, factor: 2, period: @}", 11, 10),
         ("strategy.period", "strategy={name: amplified_scaffold, period: @}", 11, 10),
         ("strategy.after", "strategy={name: clustered, clusters: 2, after: @}", 10, 9),
-        ("strategy.f", "strategy={name: krum, f: @}", 0.09, 0.1),
-        ("compare.1.f", "compare=[fedavg, {name: krum, f: @}]", 0.09, 0.1),
         ("strategy.asynchronous.interval", GOSSIP % "interval: [@, 20]", 11, 10),
         ("strategy.asynchronous.delay.ticks", GOSSIP % "delay: {kind: constant, ticks: @}", 10, 9),
     ],

@@ -181,10 +181,10 @@ def test_the_variance_is_estimated_from_the_gradients_that_are_sent(tmp_path):
     assert estimates.tolist() == pytest.approx(np.square(changes).sum(axis=2) @ (1 - p), rel=1e-4)
 
 
-def test_the_variance_is_marked_if_rounds_are_linked(tmp_path):
+def test_the_variance_is_missing_if_rounds_are_linked(tmp_path):
     linked = {"kind": "markov", "probabilities": 0.7, "activation": 0.1}
     run = fedsim.run(QUADRATICS | {"rounds": 10, "participation": linked}, out=tmp_path / "run")
-    assert "unreliable" in run.summary["sampling_variance"]
+    assert "missing" in run.summary["sampling_variance"]
 
 
 def test_unequal_steps_do_not_count_as_weight(tmp_path):

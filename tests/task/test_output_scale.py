@@ -258,11 +258,6 @@ def test_errors_against_signs_get_a_warning(loss, caplog):
     assert not warn(caplog, signs, model=model(1), task={"loss": loss, "metrics": [squares]})
 
 
-def test_fedntd_says_that_it_does_nothing_with_two_classes(caplog):
-    assert "fedntd" in warn(caplog, ILL, strategy="fedntd")
-    assert not warn(caplog, KINDS, strategy="fedntd")
-
-
 def test_a_loss_that_used_two_outputs_keeps_them():
     def of_difference(output, y):
         return focal(output[:, 1] - output[:, 0], y)

@@ -36,6 +36,8 @@ __all__ = ["unpack"]
 BIAS, VARIANCE = "objective_tv", "sampling_variance"
 TOY = quadratic([0, 1, 5, 9], 3, strategy="mifa", participation=uniform(2))
 DOUBTFUL = {"participation": {"kind": "schedule", "cohorts": [[0, 1, 2, 3], [0, 1]]}, "client": {"lr_decay": 0.5}}
+SMALL_COHORTS = {"participation": {"kind": "bernoulli", "probabilities": 0.4}, "rounds": 8}
+"""A mean of fewer than two clients has no estimate, which a run marks when it ends."""
 
 
 class Events(Sink):
@@ -55,11 +57,12 @@ def test_the_dashboard_marks_tiles_charts_and_columns_before_and_after_the_end(i
         for has_ended in False, True:
             store.write([event for event in events.seen if isinstance(event, RunEnded) == has_ended])
             page = build_run_page(store, run.id, Drawing(), [BIAS, VARIANCE])
-            assert str(page["latest"]).count("unreliable") == 2 * is_marked
+            assert str(page["latest"]).count("unreliable") == is_marked
             assert ("provisional" in str(page["latest"])) == (not is_marked and not has_ended)
-            assert ["unreliable" in str(chart) for chart in page["charts"][:2]] == [is_marked] * 2
+            assert ("unreliable" in str(page["charts"][0])) == is_marked
+            assert ("sampling variance" in str(page["charts"])) != is_marked
             listed = {metric["name"]: metric["better"] for metric in client.get("/api/groups").json()["metrics"]}
-            assert listed[BIAS] == listed[VARIANCE] == (None if is_marked else "lower")
+            assert listed[BIAS] == listed.get(VARIANCE) == (None if is_marked else "lower")
         (table,) = build_group_tables(read_results(store, [run.id]))
         assert (RESCALED in render_markdown(table)) == is_marked
 
@@ -156,23 +159,18 @@ def test_a_card_marks_its_cells_and_names_no_winner_by_a_marked_metric(first, tm
     entries[1] |= {"client.lr_decay": 0.5, "participation.select": {"how": "oldest", "size": 2}}
     (tmp_path / "card.yaml").write_text(json.dumps(TOY | {"card": card, "compare": entries}))
     (table,) = reproduce(str(tmp_path / "card.yaml"), out=tmp_path / "card", parallel=1).summary_tables
-    assert [str(row).count("(unreliable)") for row in table.rows] == [0, len(card["columns"]) - 1]
+    assert [str(row).count("(unreliable)") for row in table.rows] == [0, len(card["columns"]) - 2]
     assert ("not ranked" in table.title) == (first == BIAS)
 
 
 CHAIN = {"participation": {"kind": "markov", "probabilities": 0.9}}
 
 
-@pytest.mark.parametrize(
-    ("changes", "subject", "doubt"),
-    [(CHAIN, VARIANCE, REMEMBERED), ({"strategy": "gossip", "client": {"momentum": 0.9}}, BIAS, PLAIN_STEPS)],
-)
-def test_a_run_of_0_8_gets_the_mark_of_a_new_run(changes, subject, doubt, tmp_path):
-    run = fedsim.run(TOY | changes, out=tmp_path / "run")
+def test_a_run_of_0_8_gets_the_mark_of_a_new_run(tmp_path):
+    run = fedsim.run(TOY | {"strategy": "gossip", "client": {"momentum": 0.9}}, out=tmp_path / "run")
     (row,) = read_run_folders([run.folder])
-    written = row.summary[subject].pop("unreliable")
-    assert written.startswith(doubt)
-    assert RecordedRun(row).doubts == {subject: written}
+    assert row.summary[BIAS].pop("unreliable") == PLAIN_STEPS
+    assert RecordedRun(row).doubts == {BIAS: PLAIN_STEPS}
 
 
 @pytest.mark.slow
@@ -184,7 +182,10 @@ def test_a_card_marks_a_record_that_has_no_mark(tmp_path):
     file, records = tmp_path / "card.yaml", tmp_path / "records.jsonl"
     file.write_text(json.dumps(TOY | CHAIN | {"card": card, "compare": ["fedavg", "mifa"]}))
     reproduce(str(file), out=tmp_path / "trained", parallel=1, record=records)
-    records.write_text(records.read_text().replace('"unreliable"', '"ignored"'))
+    lines = [json.loads(line) for line in records.read_text().splitlines()]
+    for line in lines:
+        line["summary"][VARIANCE] = {"mean": 1.0, "scaled_mean": 1.0, "rounds": [1, 3]}
+    records.write_text("".join(json.dumps(line) + "\n" for line in lines))
     (table,) = reproduce(str(file), out=tmp_path / "quoted", parallel=1, record=records).summary_tables
     assert ["(unreliable)" in str(row) for row in table.rows] == [False, True]
 
@@ -206,7 +207,7 @@ def test_a_recorded_run_has_the_caveats_of_a_trained_one(tmp_path):
         for out in ("trained", "recorded")
     )
     assert not list((tmp_path / "recorded").rglob("summary.json"))
-    assert all(word in " ".join(trained) for word in ("average_rounds", "offset_s", "rates differ"))
+    assert all(word in " ".join(trained) for word in ("average_rounds", "offset_s", "not measured"))
     assert recorded == trained
 
 
@@ -221,13 +222,12 @@ def test_a_marked_metric_can_be_a_target(tmp_path):
 def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
     entries = [
         {"name": "fedavg", "server_lr": 2},
-        {"name": "unprobed", "strategy": "mifa", "probe": None},
+        {"name": "unprobed", "strategy": "fedavg", "probe": None},
         "gossip",
         {"name": "variant", "strategy": "gossip"},
     ]
     scenario = TOY | {
-        "participation": DOUBTFUL["participation"],
-        "rounds": 4,
+        **SMALL_COHORTS,
         "compare": entries,
         "probe": {"every": 2, "draws": 20, "family": ["mifa"]},
     }
@@ -244,7 +244,9 @@ def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
     assert first["measures"][VARIANCE]["source"] == "probe"
     assert second["measures"][VARIANCE]["unreliable"]
     outcome = study.entries[0].outcome
-    assert fedsim.table([outcome.folder], metric=VARIANCE)[VARIANCE, "mean"].item() == scaled
+    assert fedsim.table([outcome.folder], metric=VARIANCE)[VARIANCE, "mean"].item() == pytest.approx(
+        4 * probed[-2:].mean()
+    )
     with Store(outcome.summary["store"]) as store:
         page = build_run_page(store, outcome.summary["run"], Drawing(), [VARIANCE])
         assert all(

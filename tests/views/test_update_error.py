@@ -1,4 +1,4 @@
-"""Beside a marked variance, views show the update error. A closing table's variance is that of the second half."""
+"""Views show the update error where the variance fails. A closing table's variance is that of the second half."""
 
 import json
 from dataclasses import replace
@@ -51,12 +51,12 @@ def test_a_trace_marks_the_probe_of_a_rule_that_remembers_and_shows_the_update_e
         assert any("4 probed rounds" in note and "bias" in note for note in table.notes)
     frame = pd.read_csv(study.folder / "table.csv")
     assert frame[ERROR_RATIO][:2].tolist() == pytest.approx(expected)
-    assert frame[VARIANCE][1] == pytest.approx(4 * read(runs[1], VARIANCE).mean())
-    assert frame[f"{VARIANCE}_unreliable"].notna().tolist() == [False, True, True]
+    assert VARIANCE not in frame
     assert frame["probe_bias2_unreliable"].notna().tolist() == [False, True, False]
-    table = fedsim.table([study.folder], metric=VARIANCE)
+    table = fedsim.table([study.folder], metric="probe_variance.this")
     assert table[ERROR_RATIO, "mean"].tolist()[:2] == pytest.approx(expected)
     assert not table.xs("best", axis=1, level="statistic").any(axis=None)
+    assert "variance" not in answer.header
 
     with Store(runs[1].summary["store"]) as store:
         page = build_run_page(store, runs[1].summary["run"], Drawing(), ["probe_variance"])

@@ -83,6 +83,12 @@ def find_second_halves(runs: Iterable[RecordedRun]) -> dict[RecordedRun, tuple[i
     return halves
 
 
+def mark_if_told(method: Method, name: str) -> str:
+    """Return a row's name, which says if the method was given the true probabilities of participation."""
+    is_told = method.preparation is not None and method.preparation.knows_probabilities
+    return f"{name} [true p]" if is_told else name
+
+
 def _describe_method(name: str, style: int, runs: Sequence[RecordedRun]) -> Method:
     """The plan of a method's latest run says how it was tuned."""
     for run in sorted(runs, key=lambda run: run.row.started, reverse=True):
@@ -156,8 +162,13 @@ class Results:
 
     @property
     def titles(self) -> dict[str, str]:
-        """Each group's name in a table's row."""
+        """Each group's name, with what it does not share with its rivals."""
         return {label: method.title for label, method in self.methods.items()}
+
+    @property
+    def row_titles(self) -> dict[str, str]:
+        """The `titles`, with a mark for each method that was given the true probabilities."""
+        return {label: mark_if_told(method, method.title) for label, method in self.methods.items()}
 
     def list_table_metrics(self, requested: Sequence[str] = ()) -> list[str]:
         """Return the metrics that declare a table or are `requested`, if a run has a meaningful value of them."""

@@ -566,13 +566,20 @@ class RunSet:
         return self._curves
 
     def list_update_error(self, metrics: Iterable[str] = (SAMPLING_VARIANCE, PROBED_VARIANCE)) -> list[str]:
-        """Return the update error's name in a list, if a variance among `metrics` is marked and the probe ran."""
-        variances = (name for name in metrics if name == SAMPLING_VARIANCE or get_probed_rule(name))
-        if not any(map(self.find_doubts, variances)):
+        """Return the update error's name in a list, if the probe ran and a listed variance is marked or missing."""
+        variances = [name for name in metrics if name == SAMPLING_VARIANCE or get_probed_rule(name)]
+        if not variances:
             return []
-        candidates = [run.row.run for run in self.runs if not run.row.scenario or "probe.every" in run.settings]
-        has_probed = any((run, ERROR_RATIO) in self.read_curves([ERROR_RATIO]) for run in candidates)
+        candidates = [run for run in self.runs if not run.row.scenario or "probe.every" in run.settings]
+        if not any(map(self.find_doubts, variances)):
+            candidates = [run for run in candidates if self._lacks_estimate(run)]
+        has_probed = any((run.row.run, ERROR_RATIO) in self.read_curves([ERROR_RATIO]) for run in candidates)
         return [ERROR_RATIO] if has_probed else []
+
+    def _lacks_estimate(self, run: RecordedRun) -> bool:
+        if run.row.summary:
+            return "missing" in get_section(run.row.summary)
+        return (run.row.run, SAMPLING_VARIANCE) not in self.read_curves([SAMPLING_VARIANCE])
 
     @cached_property
     def _final_metrics(self) -> set[str]:

@@ -13,6 +13,7 @@ from fedsim.analysis.results.compared import ComparisonStatistics
 from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.digits import format_number
 from fedsim.analysis.results.facts import format_mean, list_caveats
+from fedsim.analysis.results.grouped import mark_if_told
 from fedsim.analysis.results.paired_statistics import (
     RoundsToTarget,
     compute_median_rounds_to_target,
@@ -130,7 +131,7 @@ def pair_values(comparison: ComparisonStatistics, metric: str, at: RoundSelector
 
 def _name_rows(card: Card, comparison: ComparisonStatistics) -> dict[str, str]:
     return {
-        label: f"{m.name} (oracle)" if label in card.oracles else m.name
+        label: f"{m.name} (oracle)" if label in card.oracles else mark_if_told(m, m.name)
         for label, m in comparison._results.methods.items()
     }
 

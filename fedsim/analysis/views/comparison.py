@@ -48,6 +48,7 @@ from fedsim.analysis.views.tuning import build_choices_table, build_trials_table
 from fedsim.analysis.views.verdict import state_verdict
 from fedsim.core.wording import count_noun
 from fedsim.metrics.declarations import RANKED_ON_REQUEST
+from fedsim.metrics.doubts import PROBE_MEASURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Reduction
 from fedsim.metrics.registry import format_unit
@@ -89,6 +90,9 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
     definitions = [MARGIN] if paired.margins else []
     if columns.keys() & {"variance", _UNRELIABLE_VARIANCE}:
         definitions.append(describe_variance(results))
+    missing = (str(run.get_summary_section(SAMPLING_VARIANCE).get("missing")) for run in results.runs.runs)
+    if not results.runs.list_update_error() and any(PROBE_MEASURES in reason for reason in missing):
+        minor = [f"Where no variance can be estimated, {PROBE_MEASURES}.", *minor]
     if width and _UNRELIABLE_VARIANCE in columns:
         notes = fit_notes(major, [*definitions[:-1], *minor], width, NOTE_LINES - 1)
         notes.append("The variance is unreliable for these runs, so it ranks no method; the report says why.")
@@ -225,7 +229,7 @@ def build_metric_table(
         shown = {"seeds"} & {*shown}
     title = f"{results.get_title(metric)} ({periods[declaration.over_rounds]}{direction})"
     table = build_paired_table(
-        title, paired, results.titles, shown, results.runs.catalog.define(metric), seeds, decides=decides
+        title, paired, results.row_titles, shown, results.runs.catalog.define(metric), seeds, decides=decides
     )
     return replace(table, notes=list_caveats({"": results}, metric))
 
@@ -281,7 +285,7 @@ def build_failed_or_empty_runs_table(comparison: ComparisonStatistics) -> Table 
 def build_paper_table(comparison: ComparisonStatistics) -> Table:
     """Return a table with one row per method and one column per metric."""
     results = comparison._results
-    columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.titles.values()])]
+    columns: list[tuple[str, str, Sequence[str | CellText]]] = [("", "strategy", [*results.row_titles.values()])]
     for measure in comparison._main_first:
         unit = format_unit(measure.metric, measure.declaration)
         paired = _pair_as_shown(comparison, measure)

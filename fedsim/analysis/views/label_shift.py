@@ -19,7 +19,7 @@ def average_label_shifts(results: Results) -> dict[str, float]:
 
 
 def describe_label_shift(settings: Mapping[str, Results]) -> str:
-    """Return the mean of each setting, or "" if no run has one. If the methods differ, it names one of them."""
+    """Return the mean of each setting, or "" if no run has a shift. If the methods differ, it names one of them."""
     texts = {}
     owners: dict[str, None] = {}
     for setting, results in settings.items():
@@ -31,7 +31,7 @@ def describe_label_shift(settings: Mapping[str, Results]) -> str:
         texts[setting] = shown[first]
         if len({*shown.values()}) > 1:
             owners[results.titles[first]] = None
-    if not texts:
+    if not any(map(float, texts.values())):
         return ""
     title = f"Label shift of {', '.join(owners)}" if owners else "Label shift"
     if len(texts) == len(settings) and len({*texts.values()}) == 1:

@@ -7,6 +7,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.results.digits import Digits, choose_digits
+from fedsim.analysis.results.grouped import mark_if_told
 from fedsim.analysis.results.main_table import MARKS, Cell, Column, MainTable
 from fedsim.analysis.results.measures import UNREACHED
 from fedsim.analysis.results.run_set import METHOD, format_key_value, shorten_key
@@ -76,7 +77,11 @@ def tabulate(table: MainTable) -> Table:
         columns.insert(table.rank_position, ([*blank, RANK_TITLE], ranks))
     for index, key in enumerate(table.row_keys):
         title = "Method" if key == METHOD else shorten_key(key)
-        columns.insert(index, ([*blank, title], [row[index] for row in table.rows]))
+        values = [row[index] for row in table.rows]
+        if key == METHOD:
+            methods = {name: one for results in table.settings.values() for name, one in results.methods.items()}
+            values = [mark_if_told(methods[name], name) if name in methods else name for name in values]
+        columns.insert(index, ([*blank, title], values))
     in_percent = {column.measure.metric for column in table.columns if column.scale == 100}
     return Table(
         title=table.notes[0],

@@ -36,7 +36,7 @@ from fedsim.data.reading.table_columns import (
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
-from fedsim.data.reading.table_times import find_time_column, quote_time, read_times
+from fedsim.data.reading.table_times import find_time_column, looks_like_times, quote_time, read_times
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text
@@ -384,7 +384,8 @@ class TableParser:
             )
         if dropped:
             names = ", ".join(f"{name} ({reason})" for name, reason in dropped.items())
-            has_text = any(reason.startswith("text") for reason in dropped.values())
+            texts = (main.column(main.names.index(name)) for name, why in dropped.items() if why.startswith("text"))
+            has_text = not all(map(looks_like_times, texts))
             self._warnings.append(("features", f"columns not used: {names}" + (f"; {advice}" if has_text else "")))
         for index in others:
             if index in excluded or index not in keys:

@@ -62,6 +62,11 @@ def quote_time(columns: Sequence[TableColumn], row: int) -> str:
     return repr(" ".join(column.cells.take([row])[0].strip() for column in columns))
 
 
+def looks_like_times(column: TableColumn) -> bool:
+    """Return whether the first text of a column is written like a date or a time."""
+    return bool(_TIME_TEXT.match(column.cells.take([int(column.is_text.argmax())])[0].strip()))
+
+
 def find_time_column(
     file: TableFile, candidates: Sequence[int], numbers: set[str], clients: Vector | Ints | None
 ) -> tuple[str, bool] | None:

@@ -32,6 +32,7 @@ from fedsim.engine.experiment.model_inputs import (
     restore_given_inputs,
     restore_label_numbers,
 )
+from fedsim.engine.experiment.no_effect import reject_methods_without_effect
 from fedsim.engine.experiment.privacy_plan import apply_budget, check_model_is_private
 from fedsim.engine.experiment.robustness import check_robust_rule, choose_attackers
 from fedsim.engine.experiment.target_maps import apply_move_targets
@@ -253,6 +254,8 @@ def _assemble_experiment(
     if attackers is not None:
         population = replace(population, attackers=attackers)
     check_robust_rule(scenario, population, process)
+    if not is_loading_saved_scenario():
+        reject_methods_without_effect(scenario, data, population)
     needs_probabilities = (strategy.rule or strategy).needs_probabilities()
     if needs_probabilities and population.probabilities is None:
         raise ScenarioError(

@@ -604,7 +604,7 @@ class Experiment:
             "dropouts": bool(list_dropout_traces(self.process)),
             "lora": self.lora_adapters is not None and bool(self.lora_adapters.layer_names),
             "selection": self.availability is not None,
-            "sampling": self.gossip_settings is None,
+            "sampling": not isinstance(self.sampling_variance, str),
             "shares": self.gossip_settings is None or self._follows_gossip_shares(),
             "isolation": self.gossip_settings is not None,
             "groups": self.membership is not None,

@@ -50,8 +50,6 @@ def find_output_warnings(choice: TaskChoice) -> Iterator[tuple[str, str]]:
         text = f"{choice.loss.kind} takes the labels -1 and 1, so errors such as mse do not show how well it classifies"
         yield "task.metrics", f"{text}; list a metric of your own, or use bce with the labels 0 and 1"
     for key, name, method in _list_logit_readers(choice.scenario):
-        if choice.data.num_classes < getattr(method, "_min_classes", 0):
-            yield key, f"{name} has no effect with {choice.data.num_classes} classes, so the run is as without it"
         if _scales_logits(method) and choice.trial.find_last_layer(choice.loss) == "log_softmax":
             cause = f"{name} scales logits, but the model ends in log_softmax, so it raises the missing classes"
             yield key, f"{cause}; remove the log_softmax, and use cross_entropy"

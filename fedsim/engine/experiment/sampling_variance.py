@@ -10,16 +10,14 @@ import numpy as np
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.recent_variance import OVERSTATED, is_overstated
-from fedsim.engine.experiment.variance_estimate import declare_design
+from fedsim.engine.experiment.variance_estimate import shows_independent_rounds
 from fedsim.metrics.doubts import UNPLANNED_FAILURES
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.sampling_summary import summarize_estimates
+from fedsim.metrics.sampling_summary import summarize_estimates, summarize_without_estimate
 from fedsim.metrics.setting_doubts import doubt_variance
 from fedsim.metrics.summary_types import Summary
-from fedsim.participation.sampling_design import has_independent_rounds
-from fedsim.plugins.extension_point import is_users
 from fedsim.run_folder.formats.rounds import read_columns
-from fedsim.scenario.doubts import add_remedy, list_linked_processes, mark_probed_rules, read_variance_settings
+from fedsim.scenario.doubts import add_remedy, mark_probed_rules, read_variance_settings
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.strategies.fedstale_recent import FedStaleRecent
 
@@ -33,42 +31,21 @@ def summarize_sampling_variance(
     """Return the metric's entry in a run's summary."""
     if plan is None:
         return {}
-    if isinstance(plan, str):
-        return {SAMPLING_VARIANCE: {"missing": plan}}
-    doubt = find_design_doubt(experiment) or _find_doubt_in_rounds(experiment, plan, folder)
     (estimates,) = read_columns(folder, SAMPLING_VARIANCE)
+    if isinstance(plan, str):
+        return {SAMPLING_VARIANCE: summarize_without_estimate(estimates, experiment.scenario.strategy, plan)}
+    doubt = (experiment.branch and experiment.branch.doubt) or _find_doubt_in_rounds(experiment, plan, folder)
     section = summarize_estimates(estimates, experiment.rule, plan.assumption, doubt)
     if doubt is None and "mean" in section and doubt_variance(read_variance_settings(experiment.scenario)):
         section["independent_rounds"] = True
     return {SAMPLING_VARIANCE: section}
 
 
-def find_design_doubt(experiment: Experiment) -> str | None:
-    """Return why the estimate is unreliable, if that is known before the first round."""
-    design = declare_design(experiment.scenario, experiment.process, experiment.clock, experiment.partial_work)
-    if isinstance(design, str):
-        return add_remedy(design, experiment.scenario)
-    if experiment.branch is not None and experiment.branch.doubt:
-        return experiment.branch.doubt
-    settings = read_variance_settings(experiment.scenario)
-    if (doubt := doubt_variance(settings)) and not _shows_independent_rounds(experiment):
-        return add_remedy(doubt, experiment.scenario)
-    return None
-
-
 def mark_probe(experiment: Experiment, results: Iterable[str]) -> dict[str, dict[str, str]]:
     """Return the summary's section `probe_marks`, given the keys of its section `probe`."""
     tags = [key for key in results if key != "round"]
-    return mark_probed_rules(experiment.scenario, tags, has_independent_rounds=_shows_independent_rounds(experiment))
-
-
-def _shows_independent_rounds(experiment: Experiment) -> bool:
-    """A user's design describes one round, so only the cohorts can show how rounds are linked."""
-    scenario = experiment.scenario
-    processes = list_linked_processes(scenario)
-    if scenario.buffered_server is not None or not processes or not all(map(is_users, processes)):
-        return False
-    return has_independent_rounds(experiment.process, scenario.rounds)
+    is_independent = shows_independent_rounds(experiment.scenario, experiment.process)
+    return mark_probed_rules(experiment.scenario, tags, has_independent_rounds=is_independent)
 
 
 def _find_doubt_in_rounds(experiment: Experiment, plan: EstimateSamplingVariance, folder: Path) -> str | None:

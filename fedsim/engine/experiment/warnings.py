@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
-from fedsim.attacks.backdoor import Backdoor
 from fedsim.core import ClientHooks
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.engine.experiment.components import Experiment
@@ -30,7 +29,7 @@ def log_warnings(experiment: Experiment) -> None:
             cls = type(created)
             has_own_role = any(isinstance(part, cls) for part in (*server_side, experiment.scenario.personal))
             warn_about_unused_methods(cls, cls if has_own_role else ClientHooks)
-    for key, text in (*_find_empty_shares(experiment), *_find_misread_inputs(experiment, server_side)):
+    for key, text in (*_find_empty_shares(experiment), *_find_misread_inputs(experiment)):
         log.warning("%s: warning: %s", key, text)
 
 
@@ -40,25 +39,16 @@ def _find_empty_shares(experiment: Experiment) -> Iterator[tuple[str, str]]:
     if scenario.num_clients is None:
         yield from ((".".join(path), text) for path, text in find_empty_shares(scenario, population.num_clients))
     for path, config in walk_scenario(scenario):
-        if isinstance(config, Backdoor) and population.attackers is not None:
-            key = "poison"
-            count = population.num_examples[population.attackers.mask].max(initial=0)
-        elif isinstance(config, Similarity):
-            key = "share"
-            count = population.num_examples.sum()
-        else:
-            continue
-        if 0 < (share := getattr(config, key)) * count <= 0.5:
-            yield ".".join((*path, key)), f"has no effect, because {share:g} of {count:,} examples rounds to none"
+        if isinstance(config, Similarity) and 0 < config.share * (count := population.num_examples.sum()) <= 0.5:
+            yield (
+                ".".join((*path, "share")),
+                f"has no effect, because {config.share:g} of {count:,} examples rounds to none",
+            )
 
 
-def _find_misread_inputs(experiment: Experiment, server_side: tuple[object, ...]) -> Iterator[tuple[str, str]]:
+def _find_misread_inputs(experiment: Experiment) -> Iterator[tuple[str, str]]:
     if experiment.task is not None:
         yield from experiment.task_choice.find_warnings()
         yield from find_output_warnings(experiment.task_choice)
         yield from find_sequence_warnings(experiment)
         yield from find_unused_parameter_warnings(experiment)
-    custom = [type(part).__name__ for part in server_side if part is not None and is_users(part)]
-    if custom and experiment.population.held_out is not None:
-        cause = f"renumbers the clients that train from 0, so the `cohort.clients` of {custom[0]} are not their IDs"
-        yield "evaluate.held_out", f"{cause}; the IDs are `cohort.server.client_ids[cohort.clients]`"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.experiment.sampling_variance import find_design_doubt
 from fedsim.engine.round.log_time import find_time_doubt
 from fedsim.metrics import Notice
 from fedsim.metrics.doubts import NOTICE_KINDS, RESCALED
@@ -19,8 +18,8 @@ from fedsim.server.sampling_variance import EstimateSamplingVariance
 def build_doubt_notices(experiment: Experiment, run: str) -> list[Notice]:
     """Return a notice for each doubt that is known before the first round."""
     doubts = {OBJECTIVE_TV: _find_bias_doubt(experiment), VIRTUAL_S: find_time_doubt(experiment)}
-    if isinstance(experiment.sampling_variance, EstimateSamplingVariance):
-        doubts[SAMPLING_VARIANCE] = find_design_doubt(experiment)
+    if isinstance(experiment.sampling_variance, EstimateSamplingVariance) and experiment.branch is not None:
+        doubts[SAMPLING_VARIANCE] = experiment.branch.doubt
     return [Notice(run=run, round=0, kind=NOTICE_KINDS[name], text=text) for name, text in doubts.items() if text]
 
 

@@ -30,7 +30,12 @@ METRICS = (
         title="invited clients",
         shown_in=CHART,
     ),
-    Metric("num_crashed", "clients", "number of selected clients whose training failed", title="failed clients"),
+    Metric(
+        "num_crashed",
+        "clients",
+        "number of selected clients whose training failed or had no examples",
+        title="failed clients",
+    ),
     Metric(
         "num_late", "clients", "number of selected clients that missed the deadline", when=CLOCK, title="late clients"
     ),

@@ -44,7 +44,7 @@ class Lamb(UpdateTransform):
 
     is_adaptive: ClassVar[bool] = True
 
-    default_lr: ClassVar[float] = 0.01
+    default_lr: ClassVar[float] = 0.02
 
     kind: Literal["lamb"] = "lamb"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 _DATE = re.compile(r"\d+[-/. ]\w+[-/. ]\d|[A-Za-z]+ \d\d?,? \d")
 _DATE_NAME = re.compile(r"(?i:(^|[\W_])(date|day|year))$|[a-z]Date$")
+_NUMBER = re.compile(r"[-+]?\d+([.,]\d+)?")
+_COMPACT_DATE = re.compile(r"(19|20)\d\d[01]\d[0-3]\d")
 _TIME_OF_DAY = re.compile(r"(?i)\d\d?:\d\d(:[\d.]+)?\s*([ap]m)?")
 _LATEST_CLOCK = 240_000
 """As a number, a time of day is at most 24:00:00."""
@@ -32,7 +34,8 @@ def describe_unused_dates(table: LogTable, role: str, times: Times | None) -> st
     """Name an unused column that has the dates, or the times of day, which the times lack. None lacks the dates."""
     from fedsim.tabular.time_formats import get_cycle
 
-    if times is None or get_cycle(times.format) is not None:
+    is_clock = times is None or get_cycle(times.format) is not None
+    if times is None or is_clock:
         lacks_dates = True
     else:
         lacks_dates = not times.are_dates and np.fmax.reduce(times.values) <= _LATEST_CLOCK
@@ -42,7 +45,7 @@ def describe_unused_dates(table: LogTable, role: str, times: Times | None) -> st
     for name, cells in _sample_unused_columns(table).items():
         if len(cells) < 2:
             continue
-        if lacks_dates and (_DATE_NAME.search(name) or _are_dates(cells)):
+        if lacks_dates and _holds_dates(name, cells, beside_clock=is_clock):
             remedy = f"if the times belong to them, set `columns: {{{role}: [{name}, {own}]}}`"
             return f"the dates in the column {name!r} are not used; {remedy}"
         if not lacks_dates and all(map(_TIME_OF_DAY.fullmatch, cells)):
@@ -61,6 +64,15 @@ def _sample_unused_columns(table: LogTable) -> dict[str, set[str]]:
             if index not in used:
                 samples.setdefault(name, set()).update(filter(None, map(str.strip, column.take(rows))))
     return samples
+
+
+def _holds_dates(name: str, cells: set[str], *, beside_clock: bool) -> bool:
+    if not all(map(_NUMBER.fullmatch, cells)):
+        return bool(_DATE_NAME.search(name)) or _are_dates(cells)
+    # Numbers such as `trips_per_day` are no dates, but 20240304 is one, and so is the `day` of a time of day.
+    if all(map(_COMPACT_DATE.fullmatch, cells)):
+        return bool(_DATE_NAME.search(name))
+    return beside_clock and name.lower() in ("date", "day", "year")
 
 
 def _are_dates(cells: set[str]) -> bool:

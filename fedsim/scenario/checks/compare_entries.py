@@ -37,6 +37,7 @@ from fedsim.scenario.yaml_tree import (
     SourceLocation,
     UnparsableYamlValue,
     find_yaml_node_at_path,
+    is_bare_name,
     yaml_node_to_python_value,
 )
 
@@ -92,11 +93,9 @@ def expand_compare_entries(
         return tree, {}
     strategies = get_values_allowed_by_annotation(sections["strategy"].annotation)
     personal = get_values_allowed_by_annotation(sections["personal"].annotation).config_classes or {}
-    items = list(listed.node.items)
+    items = expand_bare_names(tree, listed.node)
     labels = {}
     for position, node in enumerate(items):
-        if isinstance(node, ScalarNode) and node.value in (*READY_MADE, *personal):
-            node = MappingNode({"name": MappingEntry(node.location, node)}, node.location)
         if _reject_command_line_spelling(node, position, report):
             node = items[position] = ScalarNode(UnparsableYamlValue(), node.location)
         if not isinstance(node, MappingNode):
@@ -124,6 +123,24 @@ def expand_compare_entries(
             items[position] = _expand_personal_entry(node, name, get_config_keys(personal[name]), sections, tree)
     entry = MappingEntry(listed.key_location, ListNode(tuple(items), listed.node.location))
     return MappingNode({**tree.entries, "compare": entry}, tree.location), labels
+
+
+def expand_bare_names(tree: MappingNode, listed: ListNode) -> list[Node]:
+    """Return the entries of `compare:`, with a mapping for each bare name.
+
+    The name of the scenario's own strategy inherits its options, unless another entry has that name too.
+    """
+    own = find_yaml_node_at_path(tree, ("strategy",))
+    options = own.entries if isinstance(own, MappingNode) else {}
+    default = get_values_allowed_by_annotation(get_config_keys(Scenario)["strategy"].annotation).default_tag
+    own_name = yaml_node_to_python_value(options["name"].node) if "name" in options else default
+    names = [yaml_node_to_python_value(find_yaml_node_at_path(node, ("name",)) or node) for node in listed.items]
+    items = list(listed.items)
+    for position, node in enumerate(items):
+        if is_bare_name(node):
+            inherited = options if names[position] == own_name and names.count(own_name) == 1 else {}
+            items[position] = MappingNode({**inherited, "name": MappingEntry(node.location, node)}, node.location)
+    return items
 
 
 def _reject_command_line_spelling(node: Node, position: int, report: ValidationContext) -> bool:

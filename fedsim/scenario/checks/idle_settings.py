@@ -28,17 +28,15 @@ from fedsim.participation.speeds import TwoSpeeds
 from fedsim.scenario.changes import is_overridden
 from fedsim.scenario.checks.features import Key
 from fedsim.scenario.checks.needs import walk_availability, walk_configs
-from fedsim.scenario.checks.robustness import list_row_counts
 from fedsim.scenario.checks.triggers import ProblemIterator
 from fedsim.scenario.scenario import STUDY_SECTIONS, Scenario
 from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, is_null
 from fedsim.strategies.clusters.clustered import Clustered
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
 from fedsim.strategies.peers.asynchronous_gossip import AsynchronousGossip, ConstantMessageDelay, UniformMessageDelay
-from fedsim.strategies.robust import RobustRule
 
 TWO_LEVELS = (TwoLevelProbabilities, TwoLevelRanks, TwoSpeeds)
-SHARES_OF_CLIENTS = (Attack, LabelNoise, LabelSwap, *TWO_LEVELS)
+SHARES_OF_CLIENTS = (LabelNoise, LabelSwap, *TWO_LEVELS)
 """The configs whose `share` is rounded to whole clients, and which accept none."""
 
 
@@ -214,15 +212,6 @@ def find_empty_shares(scenario: Scenario, num_clients: int) -> ProblemIterator:
                 yield (*path, "share"), f"has no effect, because {subject} none; raise it"
             elif count == size and isinstance(config, TWO_LEVELS):
                 yield (*path, "share"), f"{subject} all of them, so `low` has no effect; lower it"
-        elif isinstance(config, RobustRule) and config.needs_f and isinstance(config.f, float) and config.f:
-            attack = scenario.attack
-            added = 0 if attack is None else len(attack.choose_attackers(size, scenario.seed).always_present)
-            rows = list_row_counts(config, scenario.effective_participation, scenario.server, size, added)
-            if rows and not config.resolve_f(rows[0]):
-                yield (
-                    (*path, "f"),
-                    f"has no effect, because {config.f:g} of {rows[0]:,} rows rounds down to 0; raise it",
-                )
     yield from _find_held_out_attackers(scenario, num_clients)
 
 

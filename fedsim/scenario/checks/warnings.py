@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from math import prod
 
 from fedsim.compression.none import NoCompression
 from fedsim.core import Problem, Strategy
@@ -229,23 +228,13 @@ def _dataset_uses_character_tokens(data: DataConfig) -> bool:
     return not data.is_token_id_file if isinstance(data, Text) else data.dataset in ("shakespeare", "leaf")
 
 
-def _warn_if_sweep_is_ignored(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield a warning if a scenario has a `sweep:` section, which a single run ignores."""
-    search = scenario.origin.search if scenario.origin is not None else None
-    if scenario.sweep or search is not None:
-        count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.options.trials
-        unit = "runs" if search is None else "trials"
-        yield ("sweep",), f"is ignored in a single run; `fedsim sweep` executes these {count:,} {unit}"
-
-
 def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[Problem]:
     """Yield a warning, with its location, for each setting that is valid but probably unintended.
 
     Parameters
     ----------
     scenario : the scenario to check.
-    single_run : whether the scenario runs once, and not as a study. A single run ignores the sections `sweep:` and
-        `compare:`, so the first causes a warning and the second is not checked.
+    single_run : whether the scenario runs once, and not as a study. The entries of `compare:` are then not checked.
 
     Yields
     ------
@@ -269,7 +258,8 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
         return
     empty_run = explain_missing_participants(scenario)
     notices = [*_find_ineffective_options(scenario), *find_replaced_by_groups(scenario)]
-    notices += _warn_if_sweep_is_ignored(scenario) if single_run else _find_ineffective_compare_options(scenario)
+    if not single_run:
+        notices += _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
         from fedsim.data.reading.table_checks import find_order_warnings
 

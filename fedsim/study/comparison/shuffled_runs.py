@@ -65,7 +65,9 @@ def explain_lost_metric(name: str) -> str | None:
     """Return why a metric of the actual run cannot score its shuffles, or None if it can."""
     remedy = "choose a score of the model, such as test_loss"
     if name == SAMPLING_VARIANCE:
-        return f"{name} is unreliable on the shuffled schedules, whose cohorts are replayed instead of drawn; {remedy}"
+        return (
+            f"{name} is not measured on the shuffled schedules, whose cohorts are replayed instead of drawn; {remedy}"
+        )
     for fact in get_metric_or_placeholder(name).when:
         if fact in _SPENT_FACTS:
             return f"the shuffled runs do not all measure {name}, which needs {FACTS[fact]}; {remedy}"

@@ -1,7 +1,8 @@
 """Parse and label what a comparison compares: strategies, and variants that change other scenario keys.
 
 On the command line, strategies are comma-separated, each written as `name` or `name:option=value`. In a file, each is
-an entry of `compare:` in the same form as `strategy:`. It inherits nothing from the scenario's `strategy:` section.
+an entry of `compare:` in the same form as `strategy:`. Only a bare name inherits the options of the scenario's
+`strategy:`, if that is its name and no other entry has it.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.history import KeyPath
 from fedsim.scenario.loading import rebuild
 from fedsim.scenario.references import list_intact_references
-from fedsim.scenario.yaml_tree import find_yaml_node_at_path, yaml_node_to_python_value
+from fedsim.scenario.yaml_tree import find_yaml_node_at_path, is_bare_name, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
 from fedsim.strategies.stock import StockFlowerStrategy
@@ -121,9 +122,9 @@ def format_strategies_as_override(strategies: StrategySpecs) -> str:
     """Convert a list of strategies to the scenario override `compare=[...]`, so that the scenario validates them.
 
     >>> format_strategies_as_override("fedavg,fedstale:beta=0.3")
-    'compare=[{"name": fedavg}, {"name": fedstale, "beta": 0.3}]'
+    'compare=[fedavg, {"name": fedstale, "beta": 0.3}]'
     >>> format_strategies_as_override(["mifa", {"name": "fedstale", "beta": 0.3}])
-    'compare=[{"name": mifa}, {"name": "fedstale", "beta": 0.3}]'
+    'compare=[mifa, {"name": "fedstale", "beta": 0.3}]'
     """
     blocks = []
     for strategy in _to_strategy_list(strategies):
@@ -133,7 +134,8 @@ def format_strategies_as_override(strategies: StrategySpecs) -> str:
                 # The values are already YAML text.
                 inner = "".join(f", {json.dumps(key)}: {value}" for key, value in options.items())
                 quoted = json.dumps(name, ensure_ascii=False) if ":" in name else name
-                blocks.append(f'{{"name": {quoted}{inner}}}')
+                is_bare = not options and name.isidentifier()
+                blocks.append(name if is_bare else f'{{"name": {quoted}{inner}}}')
         else:
             blocks.append(json.dumps(convert_to_yaml_value(strategy, "compare"), ensure_ascii=False))
     return f"compare=[{', '.join(blocks)}]"
@@ -346,13 +348,14 @@ def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()
     # Variants keep their positions in the file, and strategies fill the remaining ones.
     entries = [variants.get(position) or rules.pop(0) for position in range(len(rules) + len(variants))]
     by_label: dict[str, Any] = {}
-    for rule in entries:
+    for position, rule in enumerate(entries):
         if isinstance(rule, Variant):
             if rule.name in by_label:
                 raise ScenarioError(f"compare: two entries are named {rule.name!r}; rename one")
             by_label[rule.name] = rule
             continue
-        name = build_strategy_label(rule)
+        node = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ("compare", str(position)))
+        name = str(read_traits(rule).name) if is_bare_name(node) else build_strategy_label(rule)
         if rule in by_label.values():
             raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
         number = 2
