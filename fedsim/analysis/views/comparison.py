@@ -92,7 +92,7 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
         definitions.append(describe_variance(results))
     missing = (str(run.get_summary_section(SAMPLING_VARIANCE).get("missing")) for run in results.runs.runs)
     if not results.runs.list_update_error() and any(PROBE_MEASURES in reason for reason in missing):
-        minor = [f"Where no variance can be estimated, {PROBE_MEASURES}.", *minor]
+        major.append(f"Where no variance can be estimated, {PROBE_MEASURES}.")
     if width and _UNRELIABLE_VARIANCE in columns:
         notes = fit_notes(major, [*definitions[:-1], *minor], width, NOTE_LINES - 1)
         notes.append("The variance is unreliable for these runs, so it ranks no method; the report says why.")
