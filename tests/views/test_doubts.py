@@ -243,10 +243,8 @@ def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
     first, second, *_ = json.loads((study.folder / "comparison.json").read_text())["strategies"]
     assert first["measures"][VARIANCE]["source"] == "probe"
     assert second["measures"][VARIANCE]["unreliable"]
-    outcome = study.entries[0].outcome
-    assert fedsim.table([outcome.folder], metric=VARIANCE)[VARIANCE, "mean"].item() == pytest.approx(
-        4 * probed[-2:].mean()
-    )
+    outcome, late = study.entries[0].outcome, 4 * probed[-2:].mean()
+    assert fedsim.table([outcome.folder], metric=VARIANCE)[VARIANCE, "mean"].item() == pytest.approx(late)
     with Store(outcome.summary["store"]) as store:
         page = build_run_page(store, outcome.summary["run"], Drawing(), [VARIANCE])
         assert all(
@@ -255,4 +253,4 @@ def test_the_probe_takes_the_place_of_a_marked_estimate(tmp_path):
         )
         runs = read_results(store, [outcome.summary["run"]]).runs
         assert Drawing().average(runs, runs.runs, VARIANCE).mean[-1] == scaled
-        assert str(4 * probed.mean())[:6] in Client(create_app(store), "localhost").get("/api/groups").text
+        assert str(late)[:6] in Client(create_app(store), "localhost").get("/api/groups").text
