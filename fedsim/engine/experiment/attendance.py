@@ -25,7 +25,6 @@ def build_environment_info(
     scenario: Scenario,
     data: ClientData,
     inputs: Sequence[HashedInputFile],
-    first_format: int | None = None,
     read_labels: LabelReader | None = None,
 ) -> EnvironmentInfo:
     """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""

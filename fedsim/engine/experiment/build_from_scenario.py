@@ -13,7 +13,7 @@ import numpy as np
 from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE
 from fedsim.core import ClientData, FedsimError, Layout, Population, Rule, ScenarioError, TargetSpec
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
-from fedsim.core.config.saved_scenarios import get_first_format, is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Parameters, Vector
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import Partitioned
@@ -281,7 +281,7 @@ def _assemble_experiment(
         clock,
         inputs,
         server_examples=server_examples,
-        first_format=get_first_format(),
+        is_stored=is_loading_saved_scenario(),
         membership=membership,
         branch=branch,
         _read_labels=read_labels,

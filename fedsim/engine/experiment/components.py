@@ -44,7 +44,6 @@ from fedsim.core import (
     Task,
 )
 from fedsim.core.aggregation_requests import DELTA
-from fedsim.core.behaviors import Behaviors
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.contracts import WEIGHT, Ids, Parameters, RuleState
 from fedsim.core.needs import has_server
@@ -114,8 +113,7 @@ class Experiment:
         such a run, these are the scalars that were uploaded. Otherwise None.
     server_examples : the examples that the server holds, if any.
     training_limits : the most jobs that a buffered server may give each client, if there is a limit.
-    began_before_release_0_6 : whether this is a stored run from before `sampling_variance`, which keeps its columns.
-    first_format : the format of the run folder in which a stored run began. None for a new run.
+    is_stored : whether the run has begun already, and so keeps its kernel.
     membership : who is in which of the scenario's `groups`, or None.
     branch : where the run left its parent, if it is a branch.
 
@@ -137,8 +135,7 @@ class Experiment:
     recorded_scalars: client_side.RecordedScalars | None = None
     server_examples: Examples | None = None
     training_limits: Ids | None = None
-    began_before_release_0_6: bool = False
-    first_format: int | None = None
+    is_stored: bool = False
     membership: Membership | None = None
     branch: BranchPoint | None = None
     _read_labels: LabelReader | None = field(default=None, kw_only=True, repr=False, compare=False)
@@ -147,12 +144,6 @@ class Experiment:
     def local_training(self) -> LocalTrainingConfig:
         """The scenario's `client`, with the steps and epochs of its groups."""
         return apply_group_lengths(self.scenario.client, self.scenario.groups, self.membership)
-
-    @cached_property
-    def behaviors(self) -> Behaviors:
-        """The behaviors of the release that began the run."""
-        behaviors = Behaviors.of_format(self.first_format)
-        return replace(behaviors, reports_sampling_variance=not self.began_before_release_0_6)
 
     @cached_property
     def task(self) -> LearningTask | None:
@@ -172,9 +163,7 @@ class Experiment:
     @property
     def environment_info(self) -> EnvironmentInfo:
         """The run's settings that client sampling depends on, such as the seed and the number of clients."""
-        return attendance.build_environment_info(
-            self.scenario, self.data, self.inputs, self.first_format, self._read_labels
-        )
+        return attendance.build_environment_info(self.scenario, self.data, self.inputs, self._read_labels)
 
     @property
     def num_nodes(self) -> int:
@@ -214,9 +203,7 @@ class Experiment:
             )
 
     def _choose_client_work(self) -> LocalTrainingConfig:
-        return client_side.choose_kernels(
-            self.scenario, self.local_training, self.device, is_new=self.first_format is None
-        )
+        return client_side.choose_kernels(self.scenario, self.local_training, self.device, is_new=not self.is_stored)
 
     @cached_property
     def custom_local_training(self) -> CustomTrainingFactory | None:
