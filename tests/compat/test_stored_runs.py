@@ -39,10 +39,21 @@ REFUSED = {
     "numbered-classes": ("0.3", "classes"),
     "filled-windows": ("0.8", "scales"),
     "held-out-scaling": ("0.11", "scales"),
+    "held-out-users": ("0.11", "scales"),
+    "unknown-labels": ("0.11", "clients"),
 }
 """The runs whose data read differently today, with the last release that is affected and what has changed."""
 
-CORRECTED = {"fednova": "0.2", "invited": "0.7"}
+CORRECTED = {
+    "fednova": "0.2",  # It ignored momentum.
+    "invited": "0.7",  # The lower ID won a tie.
+    "invited-groups": "0.7",  # Groups invited too few clients.
+    "dated-log": "0.9",  # Copies of a device were shifted by days instead of weeks.
+    "dated-gossip": "0.9",  # Peers did not stay for their messages.
+    "minutes": "0.10",  # The unit of the log's durations was missed.
+    "own-transformer": "0.10",  # Dropout drew other masks.
+    "log-probabilities": "0.11",  # The local objective took them for logits.
+}
 """The runs that continue to another model than their release's, with the last release that is affected."""
 
 ROUNDED = set()
