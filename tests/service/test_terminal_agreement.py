@@ -137,6 +137,17 @@ def test_the_verdict_has_the_leaders_interval_in_points(study, ask):
     assert f"{100 * study.table.test_accuracy.max():.1f} %" in setting["leader"]
 
 
+def test_a_trial_shows_validation_scores(ask):
+    listed = ask("groups", trials="study")
+    trial = listed["rows"][0]["runs"][0]["id"]
+    shown = ask(f"runs/{trial}/charts")
+    table = ask("table", run=trial)
+    titles = [row["names"][0] for row in shown["latest"]["rows"]], [chart["title"] for chart in shown["charts"]]
+    for part in (*titles, listed["columns"], table["header"], shown["metrics"]):
+        assert "validation accuracy" in str(part)
+        assert "test accuracy" not in str(part)
+
+
 @pytest.mark.browser
 def test_a_diverged_run_shows_its_reason_and_the_classes_that_it_misses(store, address, page, shoot, tmp_path):
     model = {"name": "mlp", "hidden": [4]}

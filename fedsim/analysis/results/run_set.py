@@ -644,7 +644,14 @@ class RunSet:
             declaration = define_for_runs(declaration, (run.row for run in self.runs))
         if self.is_variance_at_unequal_rates(metric):
             declaration = replace(declaration, better=None)
+        if metric.startswith(("test_", "latest_test_")) and self._are_scored_on_validation_data:
+            declaration = replace(declaration, title=re.sub(r"\btest\b", "validation", declaration.display_name))
         return self.mark_if_unreliable(metric, declaration)
+
+    @cached_property
+    def _are_scored_on_validation_data(self) -> bool:
+        """Whether held-out training data take the place of the test set, as in the trials of tuning."""
+        return bool(self.runs) and all(run.get_value("validation") for run in self.runs)
 
     def is_variance_at_unequal_rates(self, metric: str) -> bool:
         """Return whether a metric is a variance of updates, which grows with the rates, and the methods' differ."""

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_option, hide_passwords
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario.config_types import (
     ConfigKeySpec,
@@ -339,7 +339,7 @@ def _reject_misleading_strategy_name(
 
 def _format_compare_entry_label(name: str, options: Mapping[str, Node]) -> str:
     """Return the label of a compared strategy with its options, as `name:key=value:...` on the command line."""
-    parts = (hide_passwords(f"{key}={value}") for key, value in _iterate_dotted_key_values(options))
+    parts = (hide_passwords(f"{key}={hide_option(key, value)}") for key, value in _iterate_dotted_key_values(options))
     return ":".join([name, *parts])[:MAX_NAME_LENGTH]
 
 

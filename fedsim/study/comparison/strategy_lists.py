@@ -14,6 +14,7 @@ from dataclasses import MISSING, fields, replace
 from typing import Any, cast
 
 from fedsim.core import Problem, Rule, ScenarioError, Strategy
+from fedsim.core.addresses import hide_option
 from fedsim.core.config.explicit_keys import get_implied_defaults, list_implied_keys
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.config.serialization import format_option_value_for_label, get_config_options, serialize_config_value
@@ -310,7 +311,7 @@ def build_strategy_label(rule: Strategy, without: Container[str] = ()) -> str:
         [
             str(read_traits(rule).name),
             *(
-                f"{key}={format_option_value_for_label(value)}"
+                f"{key}={format_option_value_for_label(hide_option(key, value))}"
                 for key, value in _list_non_default_options(rule)
                 if key not in without
             ),
