@@ -25,6 +25,7 @@ from fedsim.core.secret_options import describe_address
 from fedsim.metrics import output_paths
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
+from fedsim.run_folder.migrations.readings import drop_unused_hub_files
 from fedsim.run_folder.migrations.releases import THIS_RELEASE, find_continuing_release
 from fedsim.run_folder.migrations.steps import DAMAGE, migrate_scenario, read_stored_run
 from fedsim.run_folder.migrations.stored_run import StoredRun
@@ -283,7 +284,7 @@ class RunMetadata:
 
     def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInputFile]) -> None:
         """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began."""
-        lines = describe_input_changes(self.inputs or (), now)
+        lines = describe_input_changes(drop_unused_hub_files(self.stored, self.inputs or (), now), now)
         if lines:
             text = "it changed since the run began; restore it, or start a new run with `fedsim run`"
             raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))

@@ -49,7 +49,7 @@ CORRECTED = {
     "invited": "0.7",  # The lower ID won a tie.
     "invited-groups": "0.7",  # Groups invited too few clients.
     "dated-log": "0.9",  # Copies of a device were shifted by days instead of weeks.
-    "dated-gossip": "0.9",  # Peers did not stay for their messages.
+    "dated-gossip": "0.9",  # The same log, and peers did not stay for their messages.
     "minutes": "0.10",  # The unit of the log's durations was missed.
     "own-transformer": "0.10",  # Dropout drew other masks.
     "log-probabilities": "0.11",  # The local objective took them for logits.

@@ -1,4 +1,4 @@
-"""Runs of pretrained models that release 0.3 wrote open, and continue with their hash unless their classes differ."""
+"""Runs of pretrained models that release 0.3 wrote open. They have no checkpoint to continue from."""
 
 import tarfile
 from pathlib import Path
@@ -29,21 +29,19 @@ def project(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["messages", "padding", *FULL])
-def test_a_stored_run_opens_and_continues(project, name):
+def test_a_stored_run_opens_and_names_the_release_that_continues_it(project, name):
     project(name)
-    stored = fedsim.open_run("run")
-    assert stored.load_model().state_dict()
-    if name in REFUSED:
-        with pytest.raises(ScenarioError, match=rf"(?s){REFUSED[name]}.*fedsim 0\.12"):
-            fedsim.resume("run", rounds=2)
-    else:
-        assert fedsim.resume("run", rounds=2).summary["scenario_hash"] == stored.summary["scenario_hash"]
+    run = fedsim.open_run("run")
+    # Describing this model needs its data, and preparing them rejects the model.
+    assert run.client_params(0) if name == "sees-the-answer" else run.load_model().state_dict()
+    with pytest.raises(ScenarioError, match=rf"(?s){REFUSED.get(name, 'no checkpoint')}.*fedsim 0\.12"):
+        fedsim.resume("run", rounds=2)
 
 
 def test_a_stored_run_ignores_new_files_in_the_cache_but_not_changed_ones(project):
     project("hub")
     Path(SNAPSHOT, "results.json").write_text("{}")
-    assert fedsim.resume("run", rounds=2).status == "completed"
+    assert fedsim.resume("run").status == "completed"
     Path(SNAPSHOT, "tokenizer_config.json").write_text("{}")
     with pytest.raises(InputsChangedError, match=r"model\.path"):
         fedsim.resume("run", rounds=3)

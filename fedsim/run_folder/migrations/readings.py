@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from math import isclose
 from typing import Any
 
 import numpy as np
 
+from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile
 from fedsim.core.contracts import Ids
 from fedsim.run_folder.formats.population import read_population
 from fedsim.run_folder.formats.preprocessing import read_preprocessing
@@ -62,6 +63,19 @@ def list_changed_readings(stored: StoredRun, now: Mapping[str, Any], num_example
     if is_fitted and scenario["evaluate"].get("held_out") is not None and not stored.read_preprocessing():
         # The run recorded no scales, but its held-out clients shaped them.
         yield "scales"
+
+
+def drop_unused_hub_files(
+    stored: StoredRun, recorded: Sequence[HashedInputFile], now: Sequence[HashedInputFile]
+) -> list[HashedInputFile]:
+    """Release 0.3 recorded all files of a model on the hub that the cache happened to hold."""
+    used = {(file.key, file.role) for file in now}
+    may_be_unused = stored.began_before("0.4") and any(role.startswith(DOWNLOAD_PREFIX) for _, role in used)
+    return [
+        file
+        for file in recorded
+        if (file.key, file.role) in used or not (may_be_unused and file.role.startswith(DOWNLOAD_PREFIX))
+    ]
 
 
 def _is_known(record: Mapping[str, Any], key: str) -> bool:
