@@ -1,4 +1,4 @@
-"""Turn a file into text: unpack it as its name says, and decode it as UTF-8 or as its key `encoding` says."""
+"""Turn a file into text: unpack it, and decode it as UTF-8 or as its key `encoding` says."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import bz2
 import gzip
 import io
 import lzma
+import re
 import tarfile
 import zipfile
 import zlib
@@ -23,29 +24,37 @@ def _decompress_zstandard(content: bytes) -> bytes:
     return bytes(pyarrow.input_stream(pyarrow.py_buffer(content), compression="zstd").read())
 
 
-_DECOMPRESS: dict[str, Callable[[bytes], bytes]] = {
-    ".gz": gzip.decompress,
-    ".bz2": bz2.decompress,
-    ".xz": lzma.decompress,
-    ".zst": _decompress_zstandard,
+_DECOMPRESS: dict[bytes, Callable[[bytes], bytes]] = {
+    rb"\x1f\x8b": gzip.decompress,
+    rb"BZh[1-9]1AY&SY": bz2.decompress,
+    rb"\xfd7zXZ\x00": lzma.decompress,
+    rb"\x28\xb5\x2f\xfd": _decompress_zstandard,
 }
+"""By the signature with which the format begins. Names mislead: a browser may unpack a download and keep its `.gz`."""
 
 
 def read_bytes(path: Path) -> bytes:
     """Return a file's content, unpacked. Raise ReadError if it is missing or damaged, or an archive of many files."""
-    suffix = path.suffix.lower()
     try:
-        content = _DECOMPRESS.get(suffix, bytes)(path.read_bytes())
-        if suffix == ".zip":
+        content = path.read_bytes()
+        for signature, decompress in _DECOMPRESS.items():
+            if re.match(signature, content):
+                content = decompress(content)
+        if content.startswith(b"PK\x03\x04") and not is_workbook(content):
             with zipfile.ZipFile(io.BytesIO(content)) as archive:
                 return archive.read(_get_only_file(path, [name for name in archive.namelist() if name[-1:] != "/"]))
-        if suffix in (".tar", ".tgz") or path.stem.lower().endswith(".tar"):
+        if content[257:265] in (b"ustar\x0000", b"ustar  \x00"):
             with tarfile.open(fileobj=io.BytesIO(content)) as tar:
                 member = tar.extractfile(_get_only_file(path, [entry.name for entry in tar if entry.isfile()]))
                 return member.read() if member else b""
     except (*_DAMAGE, tarfile.TarError) as error:
         raise ReadError(path, f"cannot be read: {getattr(error, 'strerror', None) or error}") from None
     return content
+
+
+def is_workbook(content: bytes) -> bool:
+    """Return whether a file is an Excel workbook, which is a zip archive too."""
+    return content.startswith(b"PK\x03\x04") and b"xl/workbook." in content
 
 
 def _get_only_file(path: Path, names: list[str]) -> str:

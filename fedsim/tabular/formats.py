@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from fedsim.tabular.decoding import decode, read_bytes
+from fedsim.tabular.decoding import decode, is_workbook, read_bytes
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.json_rows import is_json, iterate_json_records
 from fedsim.tabular.row_readers import Record, iterate_text_records
@@ -60,7 +60,7 @@ def list_table_format_candidates(path: Path, dialect: TableFormatOptions = AUTO_
     ReadError : the file cannot be read or decoded.
     """
     content = read_bytes(path)
-    if content.startswith(b"PK\x03\x04") and b"xl/workbook." in content:
+    if is_workbook(content):
         sheets = read_worksheets(content, path, dialect.sheet)
         return [TableFormatCandidate(one.rows.__iter__, sheet=name, worksheet=one) for name, one in sheets.items()]
     if dialect.sheet is not None:

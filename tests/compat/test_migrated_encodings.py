@@ -1,5 +1,6 @@
 """A stored run gets the key `encoding` for each file whose encoding its release detected."""
 
+import gzip
 import json
 from pathlib import Path
 
@@ -29,3 +30,12 @@ def test_each_kind_of_file_gets_the_encoding_that_it_was_read_in(kind, written, 
     (tmp_path / "scenario.yaml").write_text(json.dumps(scenario))
     write_detected_encodings(scenario, StoredRun(tmp_path, {"inputs": None, "scenario": scenario}))
     assert scenario == describe(kind, tmp_path, written, **({"encoding": key} if key else {}))
+
+
+@pytest.mark.parametrize(("written", "key"), [("utf-8", None), ("cp1252", "cp1252")])
+def test_a_packed_table_without_a_suffix_gets_the_encoding_of_its_text(written, key, tmp_path):
+    (tmp_path / "t.csv").write_bytes(gzip.compress("âge,y\n1,sévère\n".encode(written)))
+    scenario = {"folder": str(tmp_path), "data": {"dataset": "table", "path": "t.csv"}}
+    (tmp_path / "scenario.yaml").write_text(json.dumps(scenario))
+    write_detected_encodings(scenario, StoredRun(tmp_path, {"inputs": None, "scenario": scenario}))
+    assert scenario["data"].get("encoding") == key

@@ -142,6 +142,10 @@ VARIATIONS = {
     "Zstandard": Saved(suffix=".csv.zst", pack=lambda content: pyarrow.compress(content, "zstd", asbytes=True)),
     "zip": Saved(suffix=".zip", pack=zipped),
     "tar": Saved(suffix=".tar.gz", pack=tarred),
+    "gzip without its suffix": Saved(pack=gzip.compress),
+    "zip without its suffix": Saved(pack=zipped),
+    "tar without its suffix": Saved(pack=tarred),
+    "unpacked by a browser": Saved(suffix=".csv.gz"),
 }
 
 
