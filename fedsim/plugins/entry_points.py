@@ -4,9 +4,28 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import lru_cache
 from importlib import metadata
+
+_kept_built_ins: ContextVar[Collection[str]] = ContextVar("kept_built_ins", default=())
+
+
+@contextmanager
+def keeping_built_ins(names: Collection[str]) -> Iterator[None]:
+    """Let no installed plugin replace a built-in of one of these names."""
+    token = _kept_built_ins.set(names)
+    try:
+        yield
+    finally:
+        _kept_built_ins.reset(token)
+
+
+def is_kept_built_in(name: str) -> bool:
+    """Return whether `keeping_built_ins` is in force for this name."""
+    return name in _kept_built_ins.get()
 
 
 def find_entry_points(group: str) -> dict[str, metadata.EntryPoint]:

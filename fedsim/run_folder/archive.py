@@ -39,6 +39,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.versions import FORMAT_LINE
+from fedsim.run_folder.metadata import RunMetadata
 from fedsim.scenario import dump, find_parent_container, load
 from fedsim.scenario.passwords import find_addresses_in_files
 from fedsim.scenario.serialization import hide_scenario_passwords
@@ -135,7 +136,7 @@ def restore_run_files(run: RemoteCheckpointFolder, files: dict[str, bytes], fold
             overrides += _build_input_path_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
     try:
         if overrides:
-            with loading_saved_scenario():
+            with loading_saved_scenario(), RunMetadata.read(folder).keeping_its_built_ins():
                 scenario = load(folder / SCENARIO_FILE, overrides)
             atomic_write(folder / SCENARIO_FILE, (FORMAT_LINE + dump(hide_scenario_passwords(scenario))).encode())
     except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.

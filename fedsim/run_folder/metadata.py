@@ -7,7 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from fedsim.core.run_files import (
 )
 from fedsim.core.secret_options import describe_address
 from fedsim.metrics import output_paths
+from fedsim.plugins.entry_points import keeping_built_ins
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
 from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
 from fedsim.run_folder.migrations.readings import drop_unused_hub_files
@@ -32,6 +33,7 @@ from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.run_folder.trained_by import TrainedBy, continue_after
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
+from fedsim.scenario.hashing import NOT_HASHED
 from fedsim.scenario.passwords import (
     choose_first_passwords,
     find_addresses_in_files,
@@ -242,6 +244,15 @@ class RunMetadata:
         """Whether an earlier release began the run, or the run from which it branched."""
         return self.first_format < RUN_FORMAT.version or self.trained_by[0].release != THIS_RELEASE
 
+    def keeping_its_built_ins(self) -> AbstractContextManager[None]:
+        """Read the run's scenario with the built-ins that it used, even if installed plugins have their names."""
+        scenario = self.stored.record["scenario"]
+        # A plugin's code is among the inputs, except in the sections that cannot change a result.
+        sections = {key: value for key, value in scenario.items() if key not in NOT_HASHED - {"evaluate"}}
+        texts = dict(_list_texts(sections, ()))
+        plugins = {texts.get(file.key) for file in self.inputs or ()}
+        return keeping_built_ins({text for text in texts.values() if text not in plugins})
+
     @contextmanager
     def naming_its_release(self) -> Iterator[None]:
         """Add to the rejection of an earlier release's scenario or files which release accepts them."""
@@ -301,6 +312,15 @@ class RunMetadata:
             current_section, _ = find_parent_container(now, key)
             recorded_section[name] = current_section[name]
         return {**moved, "folder": scenario.folder}
+
+
+def _list_texts(value: Any, key: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
+    if isinstance(value, str):
+        yield key, value
+    elif isinstance(value, dict | list):
+        for name, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            if isinstance(inner, str | dict | list):
+                yield from _list_texts(inner, (*key, str(name)))
 
 
 def _parse_input_file_entry(entry: Mapping[str, Any]) -> HashedInputFile:

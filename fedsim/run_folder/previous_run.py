@@ -137,7 +137,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     scenario_folder = now.folder if metadata.inputs or inputs else metadata.scenario["folder"]
     try:
         settings = {**metadata.update_input_paths(now, inputs), "folder": scenario_folder}
-        with loading_saved_scenario():
+        with loading_saved_scenario(), metadata.keeping_its_built_ins():
             before = from_dict(settings, folder=scenario_folder)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
@@ -196,7 +196,7 @@ def load_stored_scenario(
 def _load_scenario_and_hash_inputs(
     folder: Path, metadata: RunMetadata, keys: Collection[str] | None, overrides: Overrides = ()
 ) -> tuple[Scenario, tuple[HashedInputFile, ...]]:
-    with loading_saved_scenario():
+    with loading_saved_scenario(), metadata.keeping_its_built_ins():
         path = folder / SCENARIO_FILE
         scenario = load(path, overrides) if keys is None else load_keys(path, keys, overrides)
         return scenario, hash_input_files(scenario, metadata.inputs or ())

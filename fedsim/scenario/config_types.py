@@ -25,6 +25,7 @@ from fedsim.core.config.class_cache import cache_per_class
 from fedsim.core.config.explicit_keys import get_presets
 from fedsim.core.config.serialization import NamedSections
 from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
+from fedsim.plugins.entry_points import is_kept_built_in
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.extension_point import ExtensionPoint
 from fedsim.plugins.python_parser import PARSER_LOCK
@@ -79,7 +80,7 @@ class ValuesAllowedForKey:
             return self.config_classes[""]
         tag = mapping.get(self.tag_key, self.default_tag)
         # An installed plugin wins over a built-in, but only where the section names it.
-        if self.extension_point is None or not self.extension_point.is_plugin_name(mapping.get(self.tag_key)):
+        if self.extension_point is None or not self.is_plugin_name(mapping.get(self.tag_key)):
             return self.config_classes.get(tag) if isinstance(tag, str) else None
         try:
             # Callers only look at the class's keys, so a dataset need not be read for its hash.
@@ -91,6 +92,8 @@ class ValuesAllowedForKey:
 
     def is_plugin_name(self, name: Any) -> bool:
         """Return whether this scenario key accepts plugins and `name` refers to one."""
+        if isinstance(name, str) and is_kept_built_in(name) and name in (self.config_classes or {}):
+            return False
         return self.extension_point is not None and self.extension_point.is_plugin_name(name)
 
     def expand_shorthand_name(self, name: Any) -> Mapping[str, Any] | None:

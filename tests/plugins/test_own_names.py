@@ -60,6 +60,32 @@ def test_an_installed_plugin_wins_over_a_built_in_and_one_line_says_so(tmp_path,
     assert [line.partition(":")[0] for line in caplog.messages if "own_methods:Own" in line] == ["moon", "fedprox"]
 
 
+def test_a_stored_run_keeps_what_its_names_meant(tmp_path, monkeypatch):
+    def finish(name, **keys):
+        fedsim.run(BASE | keys | {"rounds": 2, "checkpoint": {"every": 2}}, out=tmp_path / name)
+        return tmp_path / name
+
+    expected = fedsim.run(BASE | {"rounds": 3}, out=tmp_path / "whole").summary["params_sha256"]
+    built_in = finish("built-in")
+    info = tmp_path / "site" / "own_parts-1.0.dist-info"
+    info.mkdir(parents=True)
+    (info / "METADATA").write_text("Name: own_parts\nVersion: 1.0\n")
+    points = "[fedsim.models]\nmlp = own_parts:Net\n[fedsim.strategies]\nfedavg = own_parts:Own\n"
+    (info / "entry_points.txt").write_text(points)
+    (info.parent / "own_parts.py").write_text(
+        "from torch import nn\nfrom fedsim.strategies.fedavg import FedAvg\nclass Own(FedAvg): ...\n"
+        "class Net(nn.Linear):\n    def __init__(self):\n        super().__init__(4, 3)\n"
+    )
+    monkeypatch.syspath_prepend(info.parent)
+    # The saved scenario spells out the default strategy, which was the built-in.
+    own = finish("own", model={"name": "mlp"})
+    assert type(fedsim.open_run(own).load_model()).__name__ == "Net"
+    assert fedsim.resume(own, rounds=3).status == "completed"
+    assert type(fedsim.open_run(built_in).load_model()).__name__ != "Net"
+    assert fedsim.resume(built_in, rounds=3).summary["params_sha256"] == expected
+    del sys.modules["own_parts"]
+
+
 @pytest.fixture
 def built_in_metrics():
     yield [name for name in BUILT_IN if name != "round"]

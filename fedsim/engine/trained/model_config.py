@@ -45,7 +45,7 @@ def load_model_config(
         section["name"] = find_copied_plugin(folder, code)
         log.warning("warning: %s has changed or is gone, so the run's copy is used: %s", changed, section["name"])
     home = _find_home(folder, metadata)
-    with use_python_objects_as_plugins([*objects.items()]):
+    with use_python_objects_as_plugins([*objects.items()]), metadata.keeping_its_built_ins():
         config: Model = load_section("model", section, str(home))
     lacks_weights = metadata.frozen is not None and not config.saves_frozen_tensors
     if isinstance(config, NeuralNetwork) and config.initial_weights_source and not lacks_weights:
