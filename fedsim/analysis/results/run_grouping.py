@@ -173,11 +173,20 @@ def _list_differing(settings: Sequence[Mapping[str, str]]) -> list[str]:
     return [key for key in keys if len({own.get(key) for own in settings}) > 1]
 
 
+def _shorten_key(key: str) -> str:
+    """Drop a key's sections, but not the name of a list.
+
+    >>> _shorten_key("client.lr"), _shorten_key("model.hidden.0")
+    ('lr', 'hidden.0')
+    """
+    return re.sub(r"^.*\.(?=\D)", "", key)
+
+
 def _join_settings(settings: Mapping[str, str], keys: Sequence[str]) -> str:
-    uses = Counter(key.rpartition(".")[2] for key in keys)
+    uses = Counter(map(_shorten_key, keys))
     parts = []
     for key in (key for key in keys if settings.get(key, "null") not in ("null", "")):
-        short = key.rpartition(".")[2]
+        short = _shorten_key(key)
         shown = short if uses[short] == 1 else key
         parts.append(settings[key] if key == "strategy.name" else f"{shown}={settings[key]}")
     return " ".join(parts[:4]) + (" ..." if len(parts) > 4 else "")
