@@ -15,13 +15,11 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.errors import ScenarioError
-from fedsim.core.file_formats import KEY
-from fedsim.core.run_files import METADATA_FILE
 from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.migrations.releases import FORMATS
-from fedsim.run_folder.state import has_undelivered_events, read_json
+from fedsim.run_folder.migrations.records import predates_deletion_log
+from fedsim.run_folder.state import has_undelivered_events
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
 from fedsim.store.deletion_log import read_deletions, read_log_start
@@ -71,9 +69,7 @@ def _may_be_deleted(row: RunRow, log_start: float | None) -> bool:
     if log_start == 0 or has_undelivered_events(row.folder):
         return False
     # Copying a folder can make it look younger than the log, so its release counts too.
-    folder_format = read_json(Path(row.folder, METADATA_FILE)).get(KEY)
-    is_old = not isinstance(folder_format, int) or folder_format < FORMATS["0.9"]
-    return is_old or row.started < (log_start or -math.inf)
+    return predates_deletion_log(Path(row.folder)) or row.started < (log_start or -math.inf)
 
 
 def ask_own_database(reader: RunFolderReader, rows: Sequence[RunRow]) -> Absences | None:
