@@ -468,11 +468,6 @@ class Trainer:
         plain = can_batch and not work.augment and not may_apply_random_transforms(self._examples)
         return work.has_constant_lr and (plain or isinstance(kernel, QuadraticKernel))
 
-    @property
-    def resumes_data_order_across_rounds(self) -> bool:
-        """Whether each client resumes its shuffled data where it stopped in its last round (`carry_batches`)."""
-        return self.work.carry_batches
-
     def predict_examples_per_client(self, clients: Ids) -> npt.NDArray[np.int64]:
         """Return the number of examples that each client will process in a round, to estimate its training time."""
         return count_by_group(batches.count_processed_examples, self.work, self._counts[clients], clients)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from math import inf
 
 from fedsim.metrics.catalog import MetricCatalog, format_title, get_process_catalog
-from fedsim.metrics.metric import Fact, Metric
+from fedsim.metrics.metric import Metric
 from fedsim.metrics.registration import METRICS as METRICS
 from fedsim.metrics.registration import load_builtin_metrics as load_builtin_metrics
 from fedsim.metrics.registration import register as register
@@ -170,28 +170,6 @@ def list_csv_columns(names: Iterable[str]) -> tuple[str, ...]:
     ('round', 'cohort_size', 'test_loss')
     """
     return get_process_catalog().list_columns(names)
-
-
-def list_reported_metrics(facts: Iterable[Fact], strategy_metrics: Iterable[str] = ()) -> tuple[str, ...]:
-    """Return the names of the metrics that a run reports, given the features that it uses, such as a virtual clock.
-
-    Metrics with several values per round, such as one value per strategy, are left out.
-
-    Parameters
-    ----------
-    facts : the names of the features that the run uses, such as "clock". The constant `FACTS` lists all such names.
-    strategy_metrics : the names of further metrics that the run's strategy reports.
-
-    Returns
-    -------
-    The metric names, in the order in which the metrics were registered.
-
-    Examples
-    --------
-    >>> "num_late" in list_reported_metrics(["server"]), "num_late" in list_reported_metrics(["server", "clock"])
-    (False, True)
-    """
-    return get_process_catalog().list_reported(facts, strategy_metrics)
 
 
 def describe_if_higher_or_lower_is_better(name: str, metric: Metric | None = None) -> str:

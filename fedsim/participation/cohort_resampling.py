@@ -17,7 +17,6 @@ import numpy as np
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Mask, derive_rng_key
-from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.config import Participation, build_nested_process_environment
 from fedsim.participation.distributions import ProbabilityDistribution, resolve_probabilities
 from fedsim.participation.faults import Faults
@@ -30,7 +29,6 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.trace import AvailabilityTraceProcess, Trace
-from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.simulator import ParticipationSimulator
 
 FIXED_SCHEDULE_TYPES = (Schedule, Trace)
@@ -201,17 +199,3 @@ def is_independent_bernoulli(config: Participation) -> bool:
     if isinstance(config, Groups):
         return all(is_independent_bernoulli(group.process) for group in config.groups)
     return isinstance(config, Full | Bernoulli)
-
-
-def get_uniform_cohort_size(config: Participation, num_clients: int) -> int | None:
-    """Return m if every set of m clients is equally likely to be a round's cohort, else None.
-
-    >>> get_uniform_cohort_size(Full(select=ClientSelection(size=3)), 10), get_uniform_cohort_size(Full(), 10)
-    (3, 10)
-    """
-    if not isinstance(config, Uniform | Full) or replace(config, select=None).has_modulation_or_selection:
-        return None
-    size = config.size if isinstance(config, Uniform) else num_clients
-    if isinstance(config.select, ClientSelection):
-        return min(size, config.select.size)
-    return None if config.has_modulation_or_selection else size

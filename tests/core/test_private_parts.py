@@ -107,7 +107,6 @@ def test_gradients_equal_autograds():
     (expected,) = torch.autograd.grad(loss, x, retain_graph=True)
     found, none = torch_private.compute_gradients(loss, [x, unused])
     assert (torch.equal(found, expected), none) == (True, None)
-    assert torch.equal(torch_private.log_softmax_backward(torch.ones(2, 3), logs, 1, x.dtype), expected)
     assert torch_private.get_sequence_number(logs.grad_fn) < torch_private.get_sequence_number(loss.grad_fn)
 
 

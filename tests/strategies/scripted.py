@@ -28,7 +28,6 @@ class ScriptedTrainer:
     It imitates two local steps at a learning rate of 0.1, each of which also applies a correction's gradient shift.
     """
 
-    resumes_data_order_across_rounds = False
     work = LocalTrainingConfig(local_steps=2, lr=0.1)
     kernel_choice = KernelChoice("scripted", 1, "")
 

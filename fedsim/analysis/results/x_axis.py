@@ -9,7 +9,6 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import Rounds, Vector
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
 
-MetricSeries = tuple[Rounds, Vector]
 BYTES_UP = "bytes_up"
 TRAFFIC_METRICS = ("bytes_exchanged", BYTES_UP)
 """The metrics for the bytes that clients send. The first that a run reports is used; gossip runs report both."""

@@ -70,11 +70,6 @@ class RaySession:
     address: str
     folder: Path | None
 
-    @property
-    def log_location(self) -> str:
-        """The location of the log files that Ray writes for this session."""
-        return str(self.folder / "session_latest" / "logs") if self.folder else "on the cluster"
-
 
 def choose_ray_temp_folder() -> str:
     """Return the folder in which a local Ray session creates its temporary files.

@@ -326,8 +326,6 @@ def detect_channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
     return None
 
 
-ImageLayout = Literal["channels_first", "channels_last"]
-"""The axis order of images: (n, channels, height, width) or (n, height, width, channels)."""
 ArrayLayout = Literal["channels_first", "channels_last", "series", "series_channels_first"]
 SERIES_LAYOUTS = ("series", "series_channels_first")
 """The axis orders of a series: (n, time, sensors) or (n, sensors, time)."""

@@ -13,9 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
-from flwr.app import RecordDict
 
-from fedsim.backends import flower_records
 from fedsim.backends.host import HostSettings
 from fedsim.backends.host_checks import describe_build
 from fedsim.clients import gpu, mkl, reproducible_numerics
@@ -41,7 +39,6 @@ from fedsim.core import (
     Population,
     Rule,
     ServerContext,
-    Task,
 )
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.config.input_files import HashedInputFile
@@ -85,7 +82,6 @@ from fedsim.server.model import ServerModel
 from fedsim.server.sampling_variance import EstimateSamplingVariance
 from fedsim.server.steps import AggregationStep
 from fedsim.strategies.peers import is_gossip
-from fedsim.strategies.stock import StockFlowerStrategy
 from fedsim.task import LearningTask
 
 if TYPE_CHECKING:
@@ -612,11 +608,6 @@ class Experiment:
 
     # The hosts
 
-    @property
-    def can_train_on_any_host(self) -> bool:
-        """Whether a client may train on another host than its node's. Flower's strategies have a node per client."""
-        return not isinstance(self.scenario.strategy, StockFlowerStrategy)
-
     def _choose_node_type(self) -> Callable[..., Node]:
         if self.gossip_settings is None:
             return Node
@@ -666,11 +657,3 @@ class Experiment:
         costs = self.trainer.predict_examples_per_client(clients) * (1.0 if expected is None else expected)
         # Client i is on node i mod num_nodes.
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
-
-    def estimate_training_task_cost(self, node: int, asked: Task | RecordDict) -> float:
-        """Estimate the work that a node (group of clients) has in one round, as the number of examples processed."""
-        # In a message of a built-in Flower strategy, client i is node i.
-        clients = (
-            flower_records.read_task_clients(asked) if flower_records.is_training_task(asked) else np.array([node])
-        )
-        return float(self.trainer.predict_examples_per_client(clients).sum())

@@ -42,15 +42,6 @@ def estimate_pretrained_flops(module: nn.Module, tokens: int | None) -> float:
     return 2.0 * weights * (tokens or WEIGHT_USES_PER_IMAGE)
 
 
-def count_forward_flops(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> float:
-    """Return the operations of one example's forward pass.
-
-    >>> count_forward_flops(nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 2)), (3,))
-    40.0
-    """
-    return count_flops(module, torch.zeros((2, *input_shape), dtype=torch.int64 if tokens else torch.float32)).forward
-
-
 def count_flops(forward: Callable[[Tensor], object], x: Tensor) -> Flops:
     """Run a forward pass on the batch `x`, and return the operations per example.
 

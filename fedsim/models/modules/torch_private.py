@@ -77,10 +77,6 @@ DisableTorchFunction = _find("torch._C:DisableTorchFunction")
 """Lets the tracer compute without tracing itself."""
 builtin_pad = _find("torch._C._nn:pad", nn.functional.pad)
 """What a trace may record for `functional.pad`."""
-log_softmax_backward = _find(
-    "torch:_log_softmax_backward_data", lambda error, logs, dim, _: error - logs.exp() * error.sum(dim, keepdim=True)
-)
-"""Gives a hand-written backward pass the bits of autograd."""
 flatten_tensors: Callable[[Sequence[Tensor]], Tensor] = _find(
     "torch._utils:_flatten_dense_tensors", lambda tensors: torch.cat([tensor.reshape(-1) for tensor in tensors])
 )

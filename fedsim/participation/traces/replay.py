@@ -71,10 +71,6 @@ class AvailabilityTraceProcess:
     shift_unit_s: float = DAY_S
 
     @property
-    def window_offsets(self) -> Ids:
-        return self.sessions.offsets
-
-    @property
     def start_s(self) -> Vector:
         return self.sessions.start_s
 
