@@ -61,6 +61,20 @@ def test_gossip_is_the_same_experiment_as_churn():
     assert scenario_hash(read("gossip")) == scenario_hash(read({"name": "gossip", "preset": "churn"}))
 
 
+@pytest.mark.slow
+def test_gossip_keeps_up_with_fedavg_on_a_deep_network(tmp_path):
+    scenario = BASE | {
+        "rounds": 60,
+        "data": {"dataset": "digits", "clients": 30},
+        "model": {"name": "mlp", "hidden": [32, 32]},
+        "client": {"local_steps": 5, "batch_size": 16},
+        "participation": {"kind": "bernoulli", "probabilities": 0.3},
+        "evaluate": {"every": 60},
+    }
+    fedavg, gossip = (fedsim.run(scenario, strategy=name, out=tmp_path / name) for name in ("fedavg", "gossip"))
+    assert gossip.final["test_accuracy"] > fedavg.final["test_accuracy"] - 0.1
+
+
 def test_a_subclass_of_gossip_keeps_its_own_graph_and_defaults():
     class OwnGraph(Gossip):
         def get_graph(self, world, round):

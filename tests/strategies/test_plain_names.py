@@ -45,6 +45,7 @@ NEEDS = {
 }
 """The methods that are refused, with the key that each needs."""
 BEHIND = {
+    "strategy=focus": "as published, it sums the clients' gradients, so its step is too long at FedAvg's rate",
     "strategy=qfedavg": "it divides its step by an estimate of the curvature, which makes the step short",
     "client.optimizer=adam": "PyTorch's rate of 0.001 suits deep networks, and is slow for these few local steps",
     "client.optimizer=adamw": "as for adam",
