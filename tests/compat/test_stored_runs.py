@@ -244,6 +244,8 @@ def compare_with_release(release, folder, longer):
             # The stored guesses keep their mark, and no new one follows.
             assert expected[VARIANCE].iloc[ROUNDS:].isna().all() or "unreliable" in section
             expected.loc[ROUNDS:, VARIANCE] = np.nan
+            # The hosts no longer send the sums for the estimate.
+            expected = expected.drop(columns="wire_bytes", errors="ignore")
             found = found.reindex(columns=expected.columns)
         for column in (column for column in expected.columns[1:] if METRICS[column].reproducible):
             np.testing.assert_allclose(found[column], expected[column], tolerance, tolerance, err_msg=column)
