@@ -39,6 +39,10 @@ OVERRUNS = (
     "rounds that outlast round_s add over 5 % to the time, while the log advances only by round_s; "
     "set `pace: ready` on the trace, or raise round_s"
 )
+LATER_EVENTS = (
+    "the log is also the data, so a round trains on events that lie in its future; for the fleet's times, set "
+    "`between` on the trace to a period after the training rows"
+)
 MIXED_CLOCKS = (
     "this branch does not continue from its parent's time on a log, because it adds or removes the trace, or changes "
     "its round_s or its start"

@@ -81,7 +81,8 @@ def _follow_timestamps(scenario: Scenario, config: Table) -> Table:
         return config
     fact = f"the rows follow the timestamps in {name!r}"
     if config.test_rows == "pooled":
-        raise LeakError(f"data.time: {fact}; set `data.time: {name}` to test on the latest of all rows; {_ACCEPT}")
+        advice = f"to test on the latest of all rows, set `data.time: {name}` and `data.split_by: time`"
+        raise LeakError(f"data.split_by: {fact}; {advice}; {_ACCEPT}")
     _require_recordings(config, fact)
     log.warning("data.split_by: note: %s, so the latest are held out; `random` draws them instead", fact)
     return replace(config, split_by="time")

@@ -401,7 +401,7 @@ class BiasVarianceProbe:
         participation = scenario.effective_participation
         if scenario.devices is not None and simulator is not None and simulator.clock is not None:
             participation, _ = invite_more(participation, scenario.devices, simulator.clock, info)
-        held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, info.seed)
+        held_out = draw_held_out_clients(scenario.evaluate.held_out, info.num_clients, scenario.effective_data_seed)
         self._sample_cohort = make_cohort_sampler(participation, info, scenario.faults, simulator, held_out)
         if arrivals is None and not (scenario.devices is not None and scenario.devices.can_drop_clients):
             probabilities = get_probabilities_if_clients_independent(participation, info)

@@ -34,6 +34,7 @@ from fedsim.core.contracts import Vector
 from fedsim.core.run_files import SPOOL_FILE
 from fedsim.core.wording import count_noun
 from fedsim.engine.experiment import build_experiment
+from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.participation.processes.full import Full
 from fedsim.run_folder.formats.models import read_params
@@ -44,6 +45,7 @@ from fedsim.store.run_folders import read_row
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import write_spool_file_to_database
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.study.checks import check_study
 from fedsim.study.comparison.compared_methods import name_rules
 from fedsim.study.comparison.strategy_lists import (
     StrategySpecs,
@@ -156,6 +158,8 @@ def phase(
     rules = _label_strategies_by_differing_option(get_compared_methods_by_label(scenario))
     positions = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     settings = _build_grid_cell_scenarios(scenario, x, y, positions, tuple(rules.values()), probes)
+    settings = dict(zip(settings, keep_tests_unseen([*settings.values()], is_study=True), strict=True))
+    check_study(scenario, settings.values(), (x.key, y.key))
     plan = [
         PlannedRun.from_scenario(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(setting, seed=seed))
         for (column, row), setting in settings.items()

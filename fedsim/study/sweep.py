@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -27,12 +26,14 @@ from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.addresses import hide_passwords
 from fedsim.core.wording import count_noun
+from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.paper_names import find_method_parts, format_method_name
 from fedsim.scenario.raw_scenario import Overrides
+from fedsim.study.checks import check_study
 from fedsim.study.comparison.client_weights import note_equal_client_weights
 from fedsim.study.comparison.compare import get_stop_target
 from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
@@ -44,7 +45,13 @@ from fedsim.study.execution.run_execution import (
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.score_choice import complete_target, warn_of_unchosen_score
 from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
-from fedsim.study.sweep_trials import ProposedRun, SearchTrialScorer, TrialGenerator, generate_trials
+from fedsim.study.sweep_trials import (
+    ProposedRun,
+    SearchTrialScorer,
+    TrialGenerator,
+    generate_trials,
+    hold_out_for_search,
+)
 from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_not_measured
 from fedsim.system.owned_files import write_outputs
 from fedsim.system.signals import StopSignals, get_stop_signals
@@ -52,7 +59,6 @@ from fedsim.system.signals import StopSignals, get_stop_signals
 if TYPE_CHECKING:
     import pandas as pd
 
-log = logging.getLogger(__name__)
 CSV_FILE = "sweep.csv"
 
 
@@ -229,15 +235,16 @@ def sweep(
     if search is None or scorer is None:
         batches: TrialGenerator = _yield_all_grid_runs(_expand_hyperparameter_grid(scenario, source, overrides))
     else:
-        batches = generate_trials(scenario, search, scorer)
-        if scenario.validation is None and scenario.data.dataset != "quadratic":
-            log.warning("sweep.search: selects on the test set, which flatters the best trial; add `validation: 0.2`")
+        base = hold_out_for_search(scenario, search)
+        batches = generate_trials(base, search, scorer)
     naming = batch = next(batches)  # The folder's name is derived from the first batch.
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
     if search is not None and search.options.trials < search.options.batch:
         filled = replace(search, options=replace(search.options, trials=search.options.batch))
-        naming = next(generate_trials(scenario, filled, SearchTrialScorer(search.options.metric)))
+        naming = next(generate_trials(base, filled, SearchTrialScorer(search.options.metric)))
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
+    varied = [*(scenario.sweep or ()), *(() if search is None else search.search_space)]
+    check_study(scenario, (run.scenario for run in plan), varied)
     if search is None or search.options.metric is None:
         warn_of_unchosen_score((run.scenario for run in plan), None if search is None else "sweep.metric:")
     if target is not None:
@@ -305,7 +312,8 @@ def _expand_hyperparameter_grid(
         raise ScenarioError("the scenario has no `sweep:`; write for instance sweep: {seed: [1, 2, 3]}")
     values = [dict(zip(base.sweep, combination, strict=True)) for combination in product(*base.sweep.values())]
     grid = []
-    for combination, scenario in zip(values, expand_sweep(source, overrides), strict=True):
+    runs = keep_tests_unseen(expand_sweep(source, overrides), is_study=True)
+    for combination, scenario in zip(values, runs, strict=True):
         # A run's name includes its values except the seed, so that plots distinguish settings and average over seeds.
         others = {key: value for key, value in combination.items() if key not in ("seed", "name")}
         name = f"{scenario.name}: {format_settings(others)}"[:200] if others else scenario.name

@@ -6,6 +6,7 @@ repeating a search proposes the same trials and reuses their runs.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import ceil, floor, inf, isfinite, nan
@@ -17,21 +18,26 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
 from fedsim.core.rng import derive_rng_key
+from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.validity import UNDEFINED, is_undefined
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
+from fedsim.study.tuning.held_out import SplitFixer
 from fedsim.study.tuning.optimized_metric import (
     check_metric_is_reported,
     choose_search_metric,
     remove_early_stopping_target,
 )
+from fedsim.study.tuning.planning import DEFAULT_VALIDATION
 
 if TYPE_CHECKING:
     import optuna
     from optuna.distributions import BaseDistribution
+
+log = logging.getLogger(__name__)
 
 MIN_TRIALS_FOR_PRUNING = 5
 """The number of finished trials after which median pruning starts."""
@@ -156,9 +162,18 @@ class SearchTrialScorer:
         return dict(zip(*(points[name].tolist() for name in points), strict=True))
 
 
-def generate_trials(
-    scenario: Scenario, search: ParsedHyperparameterSearch, scorer: SearchTrialScorer
-) -> TrialGenerator:
+def hold_out_for_search(scenario: Scenario, search: ParsedHyperparameterSearch) -> Scenario:
+    """Return the scenario of the trials. They are scored on held-out training data, and never meet its test set."""
+    keys: dict[str, Any] = dict.fromkeys(("sweep", "compare", "across"))
+    # A quadratic problem has no examples to hold out.
+    if scenario.validation is None and scenario.data.dataset != "quadratic":
+        keys["validation"] = DEFAULT_VALIDATION
+        log.warning("validation: note: the trials are scored on a fifth of the training data; this key sets the share")
+    (base,) = keep_tests_unseen([override(scenario, [*keys.items()])], is_study=True)
+    return base if search.seeds is None else SplitFixer(loads_data=True).fix(base)
+
+
+def generate_trials(base: Scenario, search: ParsedHyperparameterSearch, scorer: SearchTrialScorer) -> TrialGenerator:
     """Yield the runs of a hyperparameter search batch by batch.
 
     The caller executes each batch, and passes the results back with the generator's `send` method. If Optuna proposes
@@ -170,13 +185,12 @@ def generate_trials(
     """
     study = _create_optuna_study()
     options = search.options
-    base = override(scenario, [("sweep", None), ("compare", None), ("across", None)])
     own_stop = remove_early_stopping_target(base.stop)
     axes = _build_search_space(base, search)
     scores = dict[str, SearchTrialScore]()
     for first in range(0, options.trials, options.batch):
         # Optuna needs a 32-bit seed.
-        study.sampler = _create_optuna_sampler(options.search, derive_rng_key(scenario.seed, "search", first) % 2**32)
+        study.sampler = _create_optuna_sampler(options.search, derive_rng_key(base.seed, "search", first) % 2**32)
         proposals = [study.ask(axes) for _ in range(min(options.batch, options.trials - first))]
         suggested = [_get_trial_hyperparameters(proposal, search) for proposal in proposals]
         new: dict[str, tuple[int, dict[str, Any]]] = {}

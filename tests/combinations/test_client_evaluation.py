@@ -53,7 +53,7 @@ def write_folders(labels=LABELS, test_labels=TEST):
 
 
 def write_tables():
-    pd.DataFrame({"site": NAMES[TRAIN], "x": np.arange(24.0), "y": LABELS}).to_csv("train.csv", index=False)
+    pd.DataFrame({"site": NAMES[TRAIN], "x": np.arange(24) / 2, "y": LABELS}).to_csv("train.csv", index=False)
     pd.DataFrame({"y": TEST, "x": np.arange(6.0), "site": NAMES[TEST]}).to_csv("test.csv", index=False)
     keys = {"label": "y", "client": "site", "divide_by": 3, "normalise": "channel"}
     return {"dataset": "table", "path": "train.csv", "test_path": "test.csv", **keys}
@@ -147,8 +147,8 @@ def test_client_ids_of_the_wrong_length_are_rejected():
 @pytest.mark.usefixtures("quick_studies")
 def test_scores_on_training_examples_are_marked(caplog):
     keys = BASE | {"data": {"dataset": "digits", "clients": 3}, "metrics": {"store": "runs.db"}}
-    comparison = fedsim.compare(keys, strategies=["fedavg", "mifa"], seeds=1, out="study")
-    assert "training examples" in caplog.text
+    comparison = fedsim.compare(keys, ["fedavg", "mifa"], seeds=1, out="study", evaluate__on_training_examples=True)
+    assert "training examples" not in caplog.text
     assert "on training examples" in comparison._repr_html_()
     report([str(comparison.entries[0].outcome.folder)], Path("report.html"))
     assert "on training examples" in Path("report.html").read_text()

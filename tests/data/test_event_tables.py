@@ -6,6 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.config.serialization import matches_stored_config
@@ -176,18 +177,19 @@ def test_impossible_splits_are_refused(keys, key):
         scenario(keys).load_data()
 
 
-def test_the_default_split_says_whom_it_leaves_out_and_that_it_sees_the_future():
+def test_the_default_split_says_whom_it_leaves_out_and_is_refused_if_it_sees_the_future():
     sizes = make_events().user.value_counts()
     assert all(text in warned(PLAIN) for text in (f"{(sizes < 5).sum()} of 120", "test_rows", "test_after"))
-    assert f"of {(sizes - sizes // 5).sum()} training rows" in warned(TIMED)
-    assert "test_after" in warned(POOLED)
-    for keys in (AFTER, POOLED | {"split_by": "random"}, TIMED | {"test_rows": "per_client"}):
+    with pytest.raises(ScenarioError, match=rf"data\.test_rows: .* of {(sizes - sizes // 5).sum()} training rows"):
+        scenario(TIMED).load_data()
+    for keys in (AFTER, POOLED, TIMED | {"test_rows": "per_client"}):
+        assert scenario(keys).load_data()
         assert not warned(keys)
 
 
 def test_rows_at_one_time_are_all_kept_in_the_order_of_the_file():
     events = make_events()
-    data = scenario(TIMED).load_data()
+    data = scenario(TIMED | {"test_rows": "per_client"}).load_data()
     assert data.y.tolist() == events.sort_values(["user", "time", "y"]).y.tolist()
     assert len(data.order) + len(data.test) == len(events)
 
@@ -202,11 +204,23 @@ def test_the_former_default_of_repeated_times_is_the_same_run(keys):
     assert not list(describe_scenario_differences(to_mapping(stored), to_mapping(new)))
 
 
-def test_a_file_that_is_data_and_trace_gets_a_warning():
+@pytest.mark.parametrize(
+    ("keys", "is_reported"),
+    [
+        ({"file": "./events.csv"}, False),
+        ({"file": "events.csv", "between": ["2024-03-10", "2024-03-28"]}, False),
+        ({"file": "events.csv", "between": ["2024-03-20", "2024-03-28"]}, True),
+        ({"file": "log.csv"}, True),
+    ],
+)
+def test_a_table_that_is_its_own_trace_has_times_only_after_its_training_rows(keys, is_reported, quick_studies):
     make_events().to_csv("log.csv", index=False)
-    trace = {"kind": "trace", "timeout_s": 3600, "round_s": 3600}
-    assert "participation.file" in warned(AFTER, participation=trace | {"file": "./events.csv"})
-    assert not warned(AFTER, participation=trace | {"file": "log.csv"})
+    trace = {"kind": "trace", "timeout_s": 36000, "round_s": 3600} | keys
+    study = scenario(AFTER, "linear-regression", participation=trace, rounds=1, client={"lr": 1e-4})
+    fedsim.compare(study, ["fedavg"], seeds=1, target="test_loss=1e9", parallel=1, out="study")
+    (cost,) = pd.read_csv("study/target.csv").itertuples()
+    assert cost.reached
+    assert np.isfinite(cost.virtual_s) == is_reported
 
 
 @pytest.mark.parametrize(("file", "is_advised"), [("events.csv", False), ("part.csv", True)])

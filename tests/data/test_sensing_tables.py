@@ -68,7 +68,7 @@ def list_features(data):
         ({"features": ["acc:*"]}, SENSORS),
         ({"features": ["acc:std", "acc:*"]}, SENSORS[::-1]),
         ({"features": ["acc:???"]}, SENSORS[1:]),
-        ({"features": ["*"], "exclude": ["*walking"]}, [*SENSORS, "label:lying"]),
+        ({"features": ["*", "label:lying"], "exclude": ["*walking"]}, [*SENSORS, "label:lying"]),
         ({"features": SENSORS, "exclude": ["*mean"]}, SENSORS[1:]),
     ],
 )
@@ -121,15 +121,15 @@ def test_the_other_columns_of_a_one_hot_label_are_reported(gaps, users):
     elif gaps == "in every row":
         users = [frame.assign(running=np.where(frame["lying"] * (frame.index < 5), 1, np.nan)) for frame in users]
         users = [frame.assign(lying=frame["lying"].where(frame["running"] != 1, 0)) for frame in users]
-    assert "'walking'" in warn(users, label="sitting")
-    assert "'walking'" not in warn(users, label="sitting", features=SENSORS)
+    assert "walking" not in list_features(load(users, label="sitting"))
+    assert "walking" in list_features(load(users, label="sitting", features=[*SENSORS, "walking"]))
 
 
-def test_further_labels_that_overlap_are_reported_too(users):
+def test_further_labels_that_overlap_are_left_out_too(users):
     users = [frame.assign(**{"label:indoors": 1 - frame["label:walking"]}) for frame in users]
-    assert "label:indoors" in warn(users, label=LABELS, one_hot_label=True)
-    assert not warn(users, label=LABELS, one_hot_label=True, exclude="label:*")
-    assert not warn(users, label=LABELS, one_hot_label=True, features=["acc:*", "label:indoors"])
+    keys = {"label": LABELS, "one_hot_label": True}
+    assert list_features(load(users, **keys)) == SENSORS
+    assert list_features(load(users, **keys, features=["acc:*", "label:indoors"])) == [*SENSORS, "label:indoors"]
 
 
 def test_a_row_needs_exactly_one_1(users):

@@ -104,7 +104,7 @@ def test_the_test_file_does_not_affect_encoding_or_imputation() -> None:
 
 def test_held_out_rows_do_not_affect_the_encoding() -> None:
     write(x=X, code=[f"c{k:02}" for k in range(20)], y=[0, 1] * 10)
-    data = table(features="all", test_per_client=0.25).load(1)
+    data = table(features=("x", "code"), test_per_client=0.25).load(1)
     assert data.describe_preprocessing()["features"][1]["categories"] == tuple(f"c{k:02}" for k in sorted(data.order))
     assert len(data.order) == 12
 
@@ -177,13 +177,18 @@ def test_a_text_label_with_as_many_values_as_rows_is_rejected(labels: list[Any])
     assert error_keys(table()) == ["label"]
 
 
-def test_row_ids_and_one_hot_targets_are_named() -> None:
+def test_row_ids_and_one_hot_targets_are_left_out_unless_they_are_named(caplog) -> None:
     classes = np.eye(3, dtype=int)[np.arange(20) % 3].T
     write(x=X, n=range(1, 21), UserId=np.arange(20) * 7, y=classes[0], y_b=classes[1], y_c=classes[2])
-    found = warnings_of(table(), "features")
-    assert [name for name in ("x", "n", "UserId", "y_b") if repr(name) in found] == ["n", "UserId"]
-    assert "'y_b', 'y_c'" in warnings_of(table(), "label")
-    assert not warnings_of(table(features=("x", "y_b")), "label")
+    for features in (None, "all", ("*",)):
+        assert table(features=features).list_used_columns(".")[0] == ("x",)
+    data = {"dataset": "table", "path": "t.csv", "label": "y", "clients": 2}
+    from_dict(SCENARIO | {"data": data}).load_data()
+    assert all(repr(name) in caplog.text for name in ("n", "UserId", "y_b", "y_c"))
+    caplog.clear()
+    named = ("x", "n", "UserId", "y_b", "y_c")
+    assert from_dict(SCENARIO | {"data": data | {"features": named}}).load_data().input_shape == (5,)
+    assert not caplog.text
 
 
 def test_a_run_warns_about_one_hot_arrays() -> None:

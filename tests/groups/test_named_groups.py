@@ -221,7 +221,7 @@ SCORED = BASE | {
     "rounds": 2,
     "participation": {"kind": "schedule", "cohorts": [[0, 1, 2, 7], [7, 8]]},
     "groups": {"a": {"clients": [7, 0]}, "b": {}},
-    "evaluate": {"clients": "all"},
+    "evaluate": {"clients": "all", "on_training_examples": True},
 }
 
 
@@ -261,7 +261,10 @@ class OwnMetric(EvaluationHook):
 
 
 def test_a_users_metric_keeps_the_bare_name(tmp_path):
-    run = fedsim.run(SCORED | {"evaluate": {"clients": "all", "hooks": [OwnMetric()]}}, out=tmp_path / "run")
+    run = fedsim.run(
+        SCORED | {"evaluate": {"clients": "all", "on_training_examples": True, "hooks": [OwnMetric()]}},
+        out=tmp_path / "run",
+    )
     assert read_metric(run, "group_accuracy")[-1] == 7.0
     assert run.summary["final"]["group_accuracy.a"] <= 1
 

@@ -45,7 +45,7 @@ def test_the_model_and_the_groups_participation_equal_the_loop(rule, seed, fault
     scenario, steps = draw_fleet(seed, tmp_path)
     scenario |= {"strategy": RULES[rule], "faults": {fault: 0.3}, "on_client_error": "drop"}
     if held_out:
-        scenario["evaluate"] = {"held_out": held_out, "clients": "all"}
+        scenario["evaluate"] = {"held_out": held_out, "clients": "all", "on_training_examples": True}
     experiment = build_experiment(from_dict(scenario))
     trains = ~experiment.population.held_out if held_out else np.ones(CLIENTS, bool)
     x = experiment.trainer.create_initial_model()[-1]

@@ -64,7 +64,10 @@ def measure(cohorts, counts, weights, seed=0):
         {"strategy": {"name": "fedavg", "weights": "uniform"}},
         {"strategy": {"name": "fedavg", "weights": "examples"}},
         {"strategy": "gossip", "participation": TIED | {"select": {"size": 4}}},
-        {"evaluate": {"held_out": 0.2, "clients": "all"}, "participation": TIED | {"dropouts": True}},
+        {
+            "evaluate": {"held_out": 0.2, "clients": "all", "on_training_examples": True},
+            "participation": TIED | {"dropouts": True},
+        },
         {"faults": {"crash": 0.7}, "on_client_error": "drop", "participation": {"kind": "uniform", "size": 2}},
         {"strategy": "fedbuff", "server": {"kind": "buffered", "buffer": 6, "concurrency": 8, "round_s": 7000}},
     ],

@@ -156,10 +156,7 @@ def folder(tmp_path_factory):
 
 def test_the_shipped_scenario_equals_pandas(folder):
     assert "4 users" in sensing.check(folder)
-    assert [warning.key for warning in find_warnings(sensing.load_scenario(folder))] == [
-        "data.missing",
-        "participation.file",
-    ]
+    assert [warning.key for warning in find_warnings(sensing.load_scenario(folder))] == ["data.missing"]
 
 
 @pytest.mark.slow

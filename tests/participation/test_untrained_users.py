@@ -181,7 +181,9 @@ def test_such_a_user_needs_no_values_but_a_stranger_or_a_missing_client_is_an_er
 def test_users_of_the_test_file_and_dropped_short_clients_are_known():
     events = save_events(FIRST)
     save_devices(list(FIRST), [1, 2, 3, 4, 5])
-    assert read_speeds(split={"window": 3, "test_fraction": 0.5, "short_clients": "drop"}) == {
+    assert read_speeds(
+        split={"window": 3, "test_fraction": 0.5, "short_clients": "drop", "test_rows": "per_client"}
+    ) == {
         "ann": 1,
         "cy": 3,
         "eve": 5,

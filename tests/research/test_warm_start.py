@@ -1,6 +1,7 @@
-"""A run that starts from another's weights says when its scores or its epsilon may mislead."""
+"""A run that starts from another's weights keeps their split and classes, or is refused."""
 
 import shutil
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,16 +12,22 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.data.fingerprints import combine, hash_rows
+from fedsim.scenario import load
 from tests.research.conftest import BASE
 from tests.research.test_predict import FORECAST, LOG, TABLE
 from tests.research.test_predict_scores import PLAIN, make_log
 
 pytestmark = pytest.mark.slow
 WARM = {"model.init": "runs/0", "rounds": 1}
+ACCEPTED = {"evaluate.on_training_examples": True}
 
 
 def leak(run):
     return run.summary["warm_start"].get("unreliable", "")
+
+
+def refused(key="model.init"):
+    return pytest.raises(ScenarioError, match=key)
 
 
 @pytest.fixture
@@ -33,22 +40,35 @@ def fit(train):
 
 
 @pytest.mark.parametrize("lost", [(), ("examples.npz",), ("examples.npz", "preprocessing.json")])
-def test_another_seed_leaks_unless_the_split_is_kept(lost, train, caplog):
+def test_another_seed_keeps_the_split(lost, train, caplog):
     source = train({})
     for name in lost:
         (source.folder / name).unlink()
     assert not leak(train(WARM | {"seed": 1, "data.test_split_seed": 0}))
     assert "model.init" not in caplog.text
-    assert "test_split_seed: 0" in leak(train(WARM | {"seed": 1, "model.init": "runs/0/params.npz"}))
+    inheriting = train(WARM | {"seed": 1, "model.init": "runs/0/params.npz"})
+    assert not leak(inheriting)
+    assert load(inheriting.folder / "scenario.yaml").data.test_split_seed == 0
     assert "test_split_seed" in caplog.text
-    assert "validation" in leak(train(WARM | {"validation": 0.2}))
+    with refused("test_split_seed: 0"):
+        train(WARM | {"seed": 1, "data.test_split_seed": 1})
+    with refused("validation"):
+        train(WARM | {"validation": 0.2})
+
+
+def test_the_clients_keep_their_test_examples(train):
+    scored = {"evaluate.clients": "all"}
+    train(scored)
+    assert load(train(WARM | scored | {"seed": 1}).folder / "scenario.yaml").data_seed == 0
 
 
 def test_tables_mark_a_leak_and_a_later_run_inherits_it(train, capsys):
     train({})
-    train(WARM | {"seed": 1})
-    assert leak(train(WARM | {"seed": 1, "model.init": "runs/1"}))
-    assert "test_per_client" in leak(train(WARM | {"seed": 1, "data.test_split_seed": 0, "evaluate.clients": "all"}))
+    train(WARM | ACCEPTED | {"seed": 1})
+    with refused():
+        train(WARM | {"seed": 1, "model.init": "runs/1"})
+    with refused("test_per_client"):
+        train(WARM | {"data.test_per_client": 0.5, "evaluate.clients": "all"})
     for folder, is_marked in (("runs/0", False), ("runs/1", True)):
         capsys.readouterr()
         assert main(["table", folder]) == 0
@@ -57,19 +77,23 @@ def test_tables_mark_a_leak_and_a_later_run_inherits_it(train, capsys):
 
 
 def test_rows_are_recognized_in_a_changed_file(fit):
+    fit = partial(fit, split_by="random")
     repeating = pd.concat([LOG, LOG[::3]])
     fit(repeating, {})
     assert not leak(fit(repeating.iloc[:, ::-1], normalise="channel"))
     assert not leak(fit(make_log(1)))
-    assert leak(fit(repeating[::-1]))
-    assert leak(fit(pd.concat([repeating, make_log(1)[:9]]), normalise="channel"))
+    with refused():
+        fit(repeating[::-1])
+    with refused():
+        fit(pd.concat([repeating, make_log(1)[:9]]), normalise="channel")
 
 
 def test_a_log_leaks_only_if_its_test_period_moves_back(fit):
     log = LOG.round({"load": 1})
     fit(log[log.index % 40 < 35], {}, **FORECAST)
     assert not leak(fit(log, **FORECAST))
-    assert leak(fit(log, **FORECAST, test_fraction=0.5))
+    with refused():
+        fit(log, **FORECAST, test_fraction=0.5)
 
 
 def test_examples_that_cannot_be_compared_are_reported(fit, train, caplog, capsys):
@@ -94,8 +118,8 @@ def test_held_out_clients_must_be_new_to_the_source(fit):
     held_out = {"evaluate": {"held_out": 0.3, "clients": "all"}}
     fit(LOG, {})
     fit(LOG, held_out)
-    assert "evaluate.held_out" in leak(fit(LOG, WARM | held_out))
-    assert leak(fit(LOG, WARM | held_out | {"model.init": "runs/2"}))
+    with refused("evaluate.held_out"):
+        fit(LOG, WARM | held_out)
     assert not leak(fit(LOG, WARM | held_out | {"model.init": "runs/1"}, divide_by=2))
 
 

@@ -33,14 +33,14 @@ def print_command(capsys):
     return run
 
 
-def test_the_command_data_prints_the_warnings_about_the_data(print_command):
+def test_the_command_data_prints_the_warnings_about_the_data(print_command, caplog):
     log = make_log()
-    log.assign(load=log.load.mask(log.index == 9))[::-1].to_csv("log.csv", index=False)
+    log.assign(load=log.load.mask(log.index == 9)).to_csv("log.csv", index=False)
     text = print_command("data", LOG | {"time": None, "missing": "drop"})
     assert "data.time: warning" in text
     assert "data.missing: warning" in text
     x = windows(log[["load", "volts"]].to_numpy(), 12)
-    assert "data.split_by: warning" in print_command("data", npz(x=x, y=x[:, -1, 0]))
+    assert "data.split_by: note" in print_command("data", npz(x=x, y=x[:, -1, 0])) + caplog.text
 
 
 @pytest.mark.parametrize("features", [None, ["load"]])

@@ -155,13 +155,14 @@ def test_a_folder_is_read_like_a_client_column_and_its_files_are_hashed():
         write_folder(pd.concat(split_end(rows, 0.2)[side] for _, rows in log.groupby("meter")), name)
     assert scenario_hash(scenario(FOLDER)) != before
     assert contents(FOLDER | {"test_path": "later", "normalise": "client"}) == contents(LOG | {"normalise": "client"})
-    assert "data.test_path" not in warnings_of(FOLDER | {"test_path": "later"})
-    assert "data.test_path" in warnings_of(FOLDER | {"test_path": "logs"})
+    with pytest.raises(ScenarioError, match=r"data\.test_path"):
+        scenario(FOLDER | {"test_path": "logs"}).load_data()
+    assert scenario(FOLDER | {"test_path": "logs", "test_rows": "per_client"}).load_data()
 
 
 def test_without_client_ids_each_client_gets_a_stretch():
     log = make_log([200])
-    data = scenario(LOG | {"client": None, "clients": 2}).load_data()
+    data = scenario(LOG | {"client": None, "clients": 2, "test_rows": "per_client"}).load_data()
     np.testing.assert_equal(examples_of(data, 1), cut(log[100:180]))
 
 
@@ -245,11 +246,12 @@ def test_windows_from_a_test_file_without_clients_get_a_warning():
 
 
 def test_short_clients_are_named():
+    data = LOG | {"test_rows": "per_client"}
     make_log((100, 4))
     with pytest.raises(ScenarioError, match=r"data.window.*client 'b'"):
-        scenario(LOG).load_data()
+        scenario(data).load_data()
     make_log((100, 15))
-    assert "client 'b'" in warnings_of(LOG)["data.window"]
+    assert "client 'b'" in warnings_of(data)["data.window"]
 
 
 @pytest.mark.parametrize(
@@ -270,22 +272,26 @@ def test_contradictions_are_refused(keys, key):
         scenario(LOG | keys).load_data()
 
 
-def test_rising_timestamps_get_a_warning_unless_the_split_is_chosen():
+def test_rising_timestamps_split_by_time_unless_the_split_is_chosen(caplog):
     log = make_log()
-    assert "data.split_by" in warnings_of(ROWS)
     for keys in {"time": "time"}, {"split_by": "time"}, {"split_by": "random"}:
-        assert "data.split_by" not in warnings_of(ROWS | keys)
+        scenario(ROWS | keys).load_data()
+    assert "data.split_by" not in caplog.text
+    np.testing.assert_equal(scenario(ROWS).load_data().test.y, np.float32([*log.load[96:120], *log.load[240:]]))
+    assert "data.split_by" in caplog.text
     log[::-1].to_csv("log.csv", index=False)
-    assert "data.time" in warnings_of(ROWS | {"split_by": "time"})
+    for keys in {}, {"split_by": "time"}:
+        with pytest.raises(ScenarioError, match=r"data\.time"):
+            scenario(ROWS | keys).load_data()
     latest = np.float32([*log.load[96:120], *log.load[240:]])
     np.testing.assert_equal(scenario(ROWS | {"time": "time"}).load_data().test.y, latest)
     log.sample(frac=1, random_state=0).to_csv("log.csv", index=False)
-    assert "data.split_by" not in warnings_of(ROWS)
+    assert scenario(ROWS).load_data().time_split is None
 
 
 def test_lines_may_end_in_a_semicolon():
     log = make_log()[["meter", "load", "volts"]]
-    keys = ROWS | {"features": ["volts"]}
+    keys = ROWS | {"features": ["volts"], "split_by": "random"}
     expected = contents(keys)
     log.to_csv("log.csv", index=False, lineterminator=";\n")
     assert contents(keys) == expected

@@ -35,7 +35,7 @@ def test_each_part_is_the_end_of_what_remains_of_a_client():
 @pytest.mark.parametrize("source", ["npz", "dataset", "lazy", "table"])
 def test_clients_that_share_a_recording_share_its_cuts(source):
     np.savetxt("t.csv", np.c_[np.arange(100), np.arange(100) % 2], "%d", ",", header="a,y", comments="")
-    table = {"dataset": "table", "path": "t.csv", "label": "y", "clients": 2}
+    table = {"dataset": "table", "path": "t.csv", "label": "y", "clients": 2, "features": ["a"]}
     data = {"npz": numbered(100), "dataset": SAVED, "lazy": SAVED | {"lazy": True}, "table": table}[source] | BY_TIME
     plain, tuned = scenario(data).load_data(), scenario(data, validation=0.25).load_data()
     assert numbers(plain.test.x) == [*range(80, 100)]
@@ -73,7 +73,8 @@ def test_a_dataset_keeps_its_own_parameters(function):
     data = {"dataset": f"tests.sequences.networks:{function}", "clients": 2}
     assert scenario(data | {"split_by": "day", "gap": 0.5}).load_data().x[0].tolist() == [0.5] * 3
     assert scenario(data).load_data().x[0].tolist() == [0] * 4
-    assert "data.split_by" in warnings_of(data | {"split_by": "time"})
+    with pytest.raises(ScenarioError, match=r"data\.split_by"):
+        scenario(data | {"split_by": "time"}).load_data()
 
 
 def random_text(**arrays):
@@ -82,31 +83,44 @@ def random_text(**arrays):
     return npz(x=rows[:, :-1], y=rows[:, 1:], client=np.repeat([0, 1], 100), **arrays)
 
 
-def test_overlapping_windows_get_a_warning_until_the_gap_separates_them():
+def test_overlapping_windows_are_split_by_time_unless_a_key_decides(caplog):
     data = random_text()
-    assert "data.gap: 8" in warnings_of(data, "gru")["data.split_by"]
-    assert "data.gap" in warnings_of(data | {"split_by": "time"}, "gru")
-    assert not warnings_of(data | {"split_by": "time", "gap": 8}, "gru")
-    assert not warnings_of(data | {"split_by": "random"}, "gru")
+    chosen = scenario(data | {"split_by": "time", "gap": 8}).load_data()
+    assert scenario(data | {"split_by": "time", "gap": 0}).load_data().time_split.gap == 0
+    assert scenario(data | {"split_by": "random"}).load_data().time_split is None
+    assert not caplog.text
+    for keys, key in (({}, "data.split_by"), ({"split_by": "time"}, "data.gap")):
+        assert scenario(data | keys).load_data().order.tolist() == chosen.order.tolist()
+        assert caplog.messages[-1].startswith(key)
+
+
+def test_shuffled_windows_are_refused():
+    x = np.random.default_rng(0).permutation(windows(np.random.default_rng(1).normal(size=208), 9))
+    data = npz(x=x, y=np.arange(len(x)) % 2)
+    with pytest.raises(ScenarioError, match=r"data\.split_by"):
+        scenario(data).load_data()
+    assert scenario(data | {"split_by": "random"}).load_data()
 
 
 def test_a_given_test_set_does_not_excuse_the_other_parts():
     data = random_text(x_test=np.ones((4, 8), int), y_test=np.ones((4, 8), int))
-    assert not warnings_of(data, "gru")
-    assert "data.split_by" in warnings_of(data | {"test_per_client": 0.2}, "gru")
-    assert "data.split_by" in warnings_of(data, "gru", validation=0.2)
+    assert scenario(data).load_data().time_split is None
+    assert scenario(data | {"test_per_client": 0.2}).load_data().time_split.gap == 8
+    assert scenario(data, validation=0.2).load_data().time_split.gap == 8
 
 
 @pytest.mark.slow
 def test_random_tokens_are_unpredictable_once_they_are_split_by_time():
     data = random_text()
-    assert final(train(data, "gru", rounds=4)) > 0.3
+    assert final(train(data | {"split_by": "random"}, "gru", rounds=4)) > 0.3
     honest = train(data | BY_TIME | {"gap": 8}, "gru", rounds=4, evaluate={"clients": "all"})
     assert max(final(honest), honest.final["client_accuracy_mean"]) < 0.15
 
 
 def overlap_of(x):
-    return find_overlap(scenario(npz(x=x, y=np.arange(len(x)) % 2) | {"divide_by": 1}).load_data())
+    return find_overlap(
+        scenario(npz(x=x, y=np.arange(len(x)) % 2) | {"divide_by": 1, "split_by": "random"}).load_data()
+    )
 
 
 def test_overlap_is_found_in_any_arrangement():

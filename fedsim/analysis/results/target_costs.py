@@ -20,6 +20,8 @@ from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import rounds_to_target
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, list_axes, pick_run_per_seed
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
+from fedsim.metrics.doubts import LATER_EVENTS
+from fedsim.metrics.measured.time import VIRTUAL_S
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -113,6 +115,8 @@ class TargetCosts:
             return Cost()
         seconds = locate_rounds(results.runs, [run], [TIME_AXIS], np.array([first.round]))
         sent = locate_rounds(results.runs, [run], ["bytes"], np.array([first.round]))
+        if run.doubts.get(VIRTUAL_S) == LATER_EVENTS:
+            return Cost(first.round, nan, float(sent[0]))
         return Cost(first.round, float(seconds[0]), float(sent[0]))
 
     @cached_property

@@ -44,7 +44,7 @@ class ReplyCounter:
 
     def __init__(self, scenario: Scenario, data: ClientData, process: ParticipationProcess) -> None:
         weights = np.ones(data.num_clients) if scenario.strategy.weights == "uniform" else data.num_examples
-        held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+        held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.effective_data_seed)
         self.meter = ShiftMeter(np.where(held_out, 0.0, weights))
         self._scenario = scenario
         self._traces = list_dropout_traces(process)

@@ -25,7 +25,7 @@ def validate(
 ) -> None:
     """Check scenario files and print one line per error. The exit code is 2 if there are errors.
 
-    This command builds no model and loads no dataset. Use `fedsim plan` to check that the model fits the data.
+    This command builds no model, and trains nothing. Use `fedsim plan` to check that the model fits the data.
 
     Examples
     --------
@@ -38,8 +38,9 @@ def validate(
         try:
             scenario = load(file, overrides or [])
             _print_findings(scenario, show=show)
+            first_run = _check_data(scenario)
             _check_tuning(scenario)
-            typer.echo(f"{file}: ok ({_summarize(scenario)})")
+            typer.echo(f"{file}: ok ({_summarize(first_run)})")
         except ScenarioError as error:
             errors += str(error).splitlines()
     if errors:
@@ -61,6 +62,16 @@ def _print_findings(scenario: Scenario, *, show: bool) -> None:
         from fedsim.study.comparison.seeds import choose_seeds, warn_of_unused_seeds
 
         warn_of_unused_seeds(scenario, choose_seeds(scenario))
+
+
+def _check_data(scenario: Scenario) -> Scenario:
+    """Make the choices that depend on the data, as a run would, and return the scenario with their keys."""
+    from fedsim.engine.trained.unseen_tests import keep_tests_unseen
+    from fedsim.study.checks import check_for_leaks
+
+    (scenario,) = keep_tests_unseen([scenario])
+    check_for_leaks(scenario)
+    return scenario
 
 
 def _check_tuning(scenario: Scenario) -> None:

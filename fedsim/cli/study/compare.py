@@ -27,7 +27,6 @@ from fedsim.cli.study.progress import (
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
-    print_scenario_warnings,
 )
 from fedsim.cli.study.progress_line import ProgressLine
 from fedsim.core.wording import count_noun
@@ -132,15 +131,9 @@ def compare(
             if personal is not None:
                 entries, overrides = add_personalization_variants(scenario, entries, personal, overrides)
             loaded = load_scenario_with_strategies(scenario, entries, overrides)
-    if not quiet:
-        variants = loaded.origin.variants if loaded.origin is not None else ()
-        print_scenario_warnings(
-            loaded,
-            ["strategy", *(key for entry in variants for key in entry.overridden_keys)]
-            if variants or loaded.compare
-            else (),
-        )
+    from fedsim.study.checks import check_study
 
+    check_study(loaded, [loaded])
     seed_list = choose_seeds(loaded, None if seeds is None else parse_seeds(seeds))
     is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     num_settings = max(1, len(loaded.origin.settings if loaded.origin is not None else ()))

@@ -23,7 +23,6 @@ from fedsim.cli.study.progress import (
     exit_on_interrupt_signal,
     print_failed_runs,
     print_runs_without_clients,
-    print_scenario_warnings,
 )
 from fedsim.cli.study.progress_line import ProgressLine
 from fedsim.core.wording import count_noun
@@ -71,8 +70,6 @@ def explain(
         from fedsim.study.comparison.strategy_lists import load_scenario_with_strategies
 
         loaded = load_scenario_with_strategies(scenario, strategies, collect_scenario_overrides(set_, device))
-    if not quiet:
-        print_scenario_warnings(loaded, ["strategy"] if loaded.compare else ())
 
     from fedsim.study.comparison.explain import explain as run_all
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
-from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_failed_runs, print_scenario_warnings
+from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_failed_runs
 
 
 def phase(
@@ -74,8 +74,6 @@ def phase(
     from fedsim.study.phase import phase as run_all
 
     loaded = load_phase_scenario(scenario, family, set_ or [])
-    if not quiet:
-        print_scenario_warnings(loaded, (x_axis.key, y_axis.key))
     with exit_on_interrupt_signal():
         phase_map = run_all(
             loaded,

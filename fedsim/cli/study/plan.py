@@ -37,9 +37,10 @@ def plan(
     loaded = load(scenario, set_ or [])
     warn_of_lost_values(loaded, None)
 
+    from fedsim.engine.trained.unseen_tests import keep_tests_unseen
     from fedsim.study.inspection.resource_estimates import estimate_run_resources
 
-    estimate = estimate_run_resources(loaded, probe_rounds=probe_rounds)
+    estimate = estimate_run_resources(keep_tests_unseen([loaded])[0], probe_rounds=probe_rounds)
     typer.echo("\n".join(["values", *format_values(estimate.scenario), "", *_describe_cohort_sizes(estimate)]))
     _print_privacy(estimate)
     _print_memory_and_disk_needs(estimate)

@@ -12,7 +12,6 @@ import typer
 
 if TYPE_CHECKING:
     from fedsim.analysis.run_result import RunResult
-    from fedsim.scenario import Scenario
 
 
 @contextmanager
@@ -41,32 +40,6 @@ def print_run_outcome(label: str, outcome: RunResult, *, on_validation: bool = F
         final = final.replace("test ", "validation ")
     reused_note = " (finished before)" if outcome.was_reused else ""
     typer.echo(f"{label}  {outcome.status}{reused_note}  {final}".rstrip())
-
-
-WARNING_DEPENDENCIES = {
-    "memory": {"strategy", "uplink", "probe"},
-    "client": {"groups"},
-    "devices": {"client", "data", "groups"},
-    "participation": {"data", "rounds", "groups"},
-    "probe": {"rounds"},
-    "stop": {"rounds", "evaluate"},
-}
-"""For each scenario section, the other sections that its warnings depend on."""
-
-
-def print_scenario_warnings(scenario: Scenario, axes: Iterable[str] = ()) -> None:
-    """Print the configuration warnings for the scenario of a comparison or sweep, as `fedsim run` does.
-
-    `axes` are the scenario keys that the study varies, such as `client.lr`. Warnings about the sections that contain
-    these keys are skipped, because each run will change those sections.
-    """
-    from fedsim.scenario.checks.warnings import find_setting_warnings
-
-    changed = {key.partition(".")[0] for key in axes}
-    for warning in find_setting_warnings(scenario):
-        section = warning.key.partition(".")[0]
-        if not changed & {section, *WARNING_DEPENDENCIES.get(section, ())}:
-            typer.echo(str(warning), err=True)
 
 
 def print_runs_without_clients(results: Iterable[tuple[str, RunResult | None]]) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_scenario_overrides
-from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_scenario_warnings
+from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal
 from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
@@ -93,16 +93,12 @@ def reproduce(
     from fedsim.analysis.cards.files import HTML_FILE, JSON_FILE, PNG_FILE, SVG_FILE, TEX_FILE
     from fedsim.cli.study.compare import print_failed_or_empty_runs
     from fedsim.run_folder.discovery import list_runs
-    from fedsim.study.cards.reproduce import load_paper_reproduction_card
     from fedsim.study.cards.reproduce import reproduce as run
     from fedsim.study.comparison.seeds import parse_seeds
     from fedsim.study.execution.run_warnings import leave_limits_to_result
     from fedsim.system.owned_files import list_outputs
 
     if not quiet:
-        print_scenario_warnings(
-            load_paper_reproduction_card(card, collect_scenario_overrides(set_, device), quick=quick)
-        )
         typer.echo("loading the data and planning the runs, which can take minutes for a large card", err=True)
     is_brief = bool(add) and not details
     with exit_on_interrupt_signal(), leave_limits_to_result():

@@ -26,7 +26,6 @@ from fedsim.cli.study.progress import (
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
-    print_scenario_warnings,
 )
 from fedsim.core.wording import count_noun
 
@@ -56,15 +55,10 @@ def sweep(
     --------
     fedsim sweep mine.yaml --set "sweep={client.lr: [0.03, 0.1], seed: [1, 2]}" --set rounds=20
     """
-    from fedsim.scenario import load
     from fedsim.study.comparison.compare import parse_target_metric_value
     from fedsim.study.execution.run_warnings import leave_limits_to_result
     from fedsim.study.sweep import sweep as run_all
 
-    if not quiet:
-        loaded = load(scenario, collect_scenario_overrides(set_, device))
-        search = loaded.origin.search if loaded.origin is not None else None
-        print_scenario_warnings(loaded, [*(loaded.sweep or ()), *(search.search_space if search is not None else ())])
     with exit_on_interrupt_signal(), leave_limits_to_result():
         result = run_all(
             scenario,

@@ -112,12 +112,12 @@ def _select_features(
         if find_columns_imprecise_in_float32(frame[name].to_numpy(np.float64)) and not is_loading_saved_scenario():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {PRECISION_LOSS_MESSAGE}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
-        _warn_about_dropped_columns(source, dropped)
+        _warn_once(source, dropped)
     return names
 
 
 @lru_cache(maxsize=1)  # A list of frames, one per client, gives one warning.
-def _warn_about_dropped_columns(source: str, names: tuple[str, ...]) -> None:
+def _warn_once(source: str, names: tuple[str, ...]) -> None:
     advice = "encode them with pandas.get_dummies, or list `features`"
     log.warning(
         "warning: these columns of %s are not numeric and are not used: %s; %s", source, ", ".join(names), advice

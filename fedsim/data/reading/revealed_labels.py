@@ -13,17 +13,25 @@ from fedsim.tabular.numbers import Vector
 from fedsim.tabular.patterns import match_pattern
 
 ROW_ID = "a row ID"
+_MIN_ROWS = 10
+_MIN_SERIAL_NUMBERS = 100
 _LABEL_PREFIX = re.compile(r"(?i)(labels?|targets?)[:_. -]")
 # A `price_index` and the gas `NO` are measurements.
 _ID_NAME = re.compile(r"(?i:(^|[\s_.-])(id|row|nr)|[\s_.-]no|^(row[\s_.-]?)?index|^#)$|[a-z]I[dD]$")
+_MEASURED_NAME = re.compile(
+    r"(?i)(^|[\s_.-])(age|year|price|amount|dose|weight|height|length|size|score|temperature)s?($|[\s_.(-])"
+)
 
 
 def is_row_id(name: str, values: Vector) -> bool:
     """Return whether numbers are consecutive integers, or nearly distinct ones that are named like an ID."""
-    if len(values) < 10 or not values[0].is_integer() or not np.array_equal(values, np.floor(values)):
+    if len(values) < _MIN_ROWS or not values[0].is_integer() or not np.array_equal(values, np.floor(values)):
         return False
     if _ID_NAME.search(name):
         return has_mostly_distinct_values(len(np.unique(values)), len(values))
+    # A short table may well list each value of a range once.
+    if _MEASURED_NAME.search(name) or (values.min() > 1 and len(values) < _MIN_SERIAL_NUMBERS):
+        return False
     return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
 
 
@@ -44,7 +52,7 @@ def describe_left_out(reasons: Mapping[str, str]) -> str:
 
 def _list_one_hot_siblings(label: LabelColumn, features: Sequence[FeatureColumn]) -> list[str]:
     rows = ~np.isnan(label.values)
-    if label.texts is not None or not np.array_equal(np.unique(label.values[rows]), [0, 1]):
+    if label.texts is not None or rows.sum() < _MIN_ROWS or not np.array_equal(np.unique(label.values[rows]), [0, 1]):
         return []
     is_one = label.values[rows] == 1
     exclusive = (one for one in features if one.categories is None and not (one.values[rows][is_one] == 1).any())

@@ -83,7 +83,8 @@ def _find_predecessor(codes: Array, probe: int, surprise: Array) -> tuple[int, b
         shifts = shifts[fits]
         others = others[fits]
     for shift, other in zip(shifts[:_MAX_CANDIDATES], others, strict=False):
-        if np.array_equal(codes[other, shift:], row[:-shift]):
+        # An image of tiles continues itself.
+        if other != probe and np.array_equal(codes[other, shift:], row[:-shift]):
             return int(shift), bool(other < probe)
     return None
 

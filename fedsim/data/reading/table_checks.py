@@ -198,6 +198,8 @@ def find_table_warnings(
 
 
 def _find_window_warnings(config: TableOptions, table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
+    if table.sorted_by is not None:
+        yield "time", f"is not set, so windows may span breaks in the recording; set `time: {table.sorted_by[0]}`"
     if config.short_clients == "drop" and table.client is not None:
         kept = set(np.unique(table.client.values).tolist())
         if short := [repr(name) for index, name in enumerate(table.client.texts or ()) if index not in kept]:
@@ -231,10 +233,3 @@ def _find_gap_warnings(table: ParsedTable, split: Partitioned) -> Iterator[tuple
         elif is_gap.mean() > 0.5:
             problem = f"{is_gap.mean():.0%} of the training values of {feature.name!r} are filled"
             yield "missing", f"{problem}; consider listing `features` without it"
-
-
-def find_order_warnings(config: TableOptions, folder: str, *, has_validation: bool) -> Iterator[tuple[str, str]]:
-    """Yield (key under `data`, warning) if windows ignore a column of timestamps."""
-    with suppress(ScenarioError):
-        if config.window is not None and (column := parse_table(config, folder).sorted_by):
-            yield "time", f"is not set, so windows may span breaks in the recording; set `time: {column[0]}`"

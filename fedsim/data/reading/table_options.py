@@ -143,7 +143,8 @@ class TableOptions(DatasetConfig):
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows. It is the
     default with `time`, `recording` or `window`, if the rows follow a column of timestamps, and if they overlap, as
-    lags do. Otherwise they are drawn at `random`. Under `test_rows: pooled`, `time` takes the latest of all rows."""
+    lags do. Otherwise they are drawn at `random`. Under `test_rows: pooled`, `time` takes the latest of all rows, and
+    the key `time` alone does not choose it."""
     gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
     """In a split by time, the number of rows that are left out before each held-out part. By default, it is the length
     of their overlap, or 0."""

@@ -157,7 +157,7 @@ def splits_by_time(config: TableOptions) -> bool:
     """Return whether the table's held-out rows are the latest ones."""
     if config.split_by is not None:
         return config.split_by == "time"
-    return bool(config.time or config.window) if config.test_rows == "pooled" else is_series(config)
+    return config.window is not None if config.test_rows == "pooled" else is_series(config)
 
 
 def choose_repeated_times(config: TableOptions) -> RepeatedTimes:

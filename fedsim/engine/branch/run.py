@@ -34,6 +34,7 @@ from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, ex
 from fedsim.engine.run.run import Run, holding_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
+from fedsim.engine.trained.unseen_tests import reject_scores_on_training_examples
 from fedsim.metrics import new_run_id
 from fedsim.metrics.events import Event
 from fedsim.metrics.output_paths import resolve_run_database_address
@@ -90,6 +91,8 @@ def execute_branch(
     with loading_saved_scenario(), _blaming_parent(parent):
         experiment = build_experiment(scenario, branch=point)
     check_clients_can_follow(before, experiment, changes)
+    if experiment.client_evaluation is not None:
+        reject_scores_on_training_examples(scenario, experiment.data)
     if scenario.rounds <= parent.round:
         text = f"the branch begins after round {parent.round}, and `rounds` includes the parent's"
         raise ScenarioError(f"rounds: {text}; set it above {parent.round}, got {scenario.rounds}")

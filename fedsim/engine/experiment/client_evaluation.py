@@ -316,7 +316,7 @@ def create_client_evaluation(
     test_data = select_client_test_data(data)
     counts = data.num_examples if test_data is None else test_data.num_examples
     chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
-    held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+    held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.effective_data_seed)
     ranked = np.flatnonzero(~held_out)
     ranking = None
     if rates is not None and len(ranked) >= DECILES and np.ptp(rates[ranked]):

@@ -170,7 +170,7 @@ class TaskChoice:
         self._targets = TargetSpec.from_data(self.data)
         self._outputs: dict[int, Tensor | None] = {}
         self._notes: list[tuple[str, str]] = []
-        with reading_data_for(self.scenario.task, self.scenario.evaluate.held_out, self.scenario.seed):
+        with reading_data_for(self.scenario.task, self.scenario.evaluate.held_out, self.scenario.effective_data_seed):
             self._fitting_clients = mark_fitting_clients(self.data.num_clients)
         self._last_layers: dict[int, LastLayer | None] = {}
         if self._given.loss is not None and find_pytorch_loss(self._given.loss) is not None:

@@ -10,11 +10,12 @@ from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.next_start import announce_next_start
 from fedsim.engine.round.plugin_metrics import REPLACED
-from fedsim.metrics.doubts import MIXED_CLOCKS, OVERRUNS, UNEQUAL_ROUNDS
+from fedsim.metrics.doubts import LATER_EVENTS, MIXED_CLOCKS, OVERRUNS, UNEQUAL_ROUNDS
 from fedsim.metrics.measured.time import VIRTUAL_S, VIRTUAL_WORK_S
 from fedsim.metrics.summary_types import Summary
 from fedsim.participation.traces.nesting import find_traces
 from fedsim.participation.traces.pace import LogTime, Pace, find_round_length
+from fedsim.scenario.checks.event_tables import trains_on_later_events
 from fedsim.scenario.checks.idle_settings import list_trace_clocks
 
 log = logging.getLogger("fedsim")
@@ -27,7 +28,9 @@ NOBODY_COMES = "nobody comes again: no client is online in the log at any later 
 
 
 def find_time_doubt(experiment: Experiment) -> str | None:
-    """Return why a run's time leaves out the waiting on its log, if it does."""
+    """Return why a run's time is not that of its fleet, if it is not."""
+    if trains_on_later_events(experiment.scenario, experiment.process):
+        return LATER_EVENTS
     has_trace = any(find_traces(experiment.process))
     if not has_trace or experiment.clock is None or experiment.scenario.buffered_server is not None:
         return None
@@ -109,7 +112,8 @@ class KeepLogTime(RoundFeature):
         return None
 
     def _warn(self, doubt: str | None) -> None:
-        if doubt is None or self._has_warned:
+        # The scores of such a run are right, and no time to a target is reported.
+        if doubt in (None, LATER_EVENTS) or self._has_warned:
             return
         self._has_warned = True
         keys = (".".join(path) for path, _ in list_trace_clocks(self.loop.experiment.scenario))

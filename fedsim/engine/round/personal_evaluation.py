@@ -8,8 +8,6 @@ import numpy as np
 
 from fedsim.clients.client_evaluation import select_client_test_data
 from fedsim.core import Cohort
-from fedsim.core.traits import ABSENT
-from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.client_evaluation import PersonalScores, ServerModels
 from fedsim.engine.round.feature import RoundFeature
 from fedsim.engine.round.loop import AnyRoundLoop
@@ -82,22 +80,11 @@ class PersonalEvaluation(RoundFeature):
         return dict(self.experiment.rule.build_instructions(server.rule, cohort).to_float32().shared)
 
     def warn_about_missing_test_examples(self) -> None:
-        """Warn if clients are scored on their training examples, or are left out for lack of test examples."""
+        """Warn if clients are left out for lack of test examples."""
         if self.experiment.client_evaluation is None:
             return
         tests = select_client_test_data(self.experiment.data)
-        if tests is None:
-            key = (
-                "validation"
-                if read_data_traits(self.experiment.scenario.data).test_per_client is ABSENT
-                else "data.test_per_client"
-            )
-            self.loop.warn(
-                "scored_on_training_examples",
-                "evaluate.clients: clients are scored on their training examples, because no test example belongs to "
-                f"a client. The scores are too high; set `{key}` to hold out examples of each client",
-            )
-        elif missing := int((tests.num_examples == 0).sum()):
+        if tests is not None and (missing := int((tests.num_examples == 0).sum())):
             text = f"{missing:,} of {len(tests.num_examples):,} clients have no test example and are not scored"
             self.loop.warn("unscored_clients", f"evaluate.clients: {text}")
         if tenths := describe_missing_tenths("client", self.experiment.client_evaluation.description, {}):

@@ -23,11 +23,12 @@ if TYPE_CHECKING:
 def list_optional_files(experiment: Experiment) -> list[str]:
     """Return those of `OPTIONAL_FILES` that a run is known to write."""
     scenario = experiment.scenario
+    has_fingerprints = isinstance(experiment.data, Partitioned) and experiment.data.fingerprints is not None
     is_written = {
         CLIENT_MODELS_FILE: isinstance(scenario.strategy, PeerRule) or experiment.trainer.personal_tensor_names,
         COHORTS_FILE: isinstance(scenario.participation.select, Selector),
         SCALARS: scenario.client.work.sends_scalars,
-        EXAMPLES_FILE: isinstance(experiment.data, Partitioned) and experiment.data.fingerprints is not None,
+        EXAMPLES_FILE: has_fingerprints and scenario.effective_privacy is None,
         BRANCH_FILE: experiment.branch is not None,
     }
     return [name for name, writes in is_written.items() if writes]

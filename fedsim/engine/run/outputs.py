@@ -18,7 +18,7 @@ from fedsim.engine.run.run_description import (
 )
 from fedsim.engine.trained.record import build_record
 from fedsim.engine.trained.seen_examples import list_seen_examples
-from fedsim.engine.trained.warm_start import WarmStart, check_warm_start
+from fedsim.engine.trained.warm_start import NewRun, WarmStart, check_warm_start
 from fedsim.metrics import RunEnded
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.events import Event
@@ -89,10 +89,13 @@ class RunOutputs:
         copy_plugin_sources(folder, self._scenario)
         if self.backup is None:
             describe_population(experiment, folder.path)
-        self.warm_start = check_warm_start(experiment, is_remote=self._destination is not None)
-        seen = list_seen_examples(
-            experiment.scenario, experiment.data, self.warm_start.seen if self.warm_start else None
-        )
+        new_run = NewRun(experiment.scenario, experiment.data, experiment.inputs)
+        self.warm_start = check_warm_start(new_run, is_remote=self._destination is not None)
+        seen = None
+        # Anyone who has the fingerprints can test whether an example was trained on.
+        if experiment.scenario.effective_privacy is None:
+            inherited_examples = self.warm_start.seen if self.warm_start else None
+            seen = list_seen_examples(experiment.scenario, experiment.data, inherited_examples)
         choice = experiment.task_choice if experiment.task else None
         self._preprocessing = build_record(experiment.scenario, experiment.data, choice), seen
         if self.backup is None:

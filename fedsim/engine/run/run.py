@@ -34,6 +34,8 @@ from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.engine.run.session import RunSession
+from fedsim.engine.trained.unseen_tests import keep_tests_unseen
+from fedsim.engine.trained.warm_start import reject_leaks
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.database_address import restore_password
 from fedsim.metrics.output_paths import locate_database_from_summary, resolve_run_database_address
@@ -448,7 +450,12 @@ def open_new_run(
     if options.get("destination") is None:
         check_service_token(scenario.metrics.service, scenario.metrics.token_env)
     free_finished_runs()
+    # A caller with loaded data, such as a study, has already set these keys.
+    if data is None:
+        (scenario,) = keep_tests_unseen([scenario])
     experiment = build_experiment(scenario, data, inputs)
+    if data is None:
+        reject_leaks(experiment)
     log_warnings(experiment)
     mkl.warn_of_missed_default()
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.

@@ -34,7 +34,7 @@ def list_scored_examples(scenario: Scenario, data: ClientData) -> dict[str, Hash
 
 
 def _list_rows_of_held_out_clients(scenario: Scenario, data: Partitioned) -> Ids:
-    is_held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+    is_held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.effective_data_seed)
     return data.order.compress(np.repeat(is_held_out, data.num_examples))
 
 

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
+from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned, get_catalog
 from fedsim.data.plugin import get_split_seed_key
+from fedsim.data.time_split import LeakError
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.trained.record import describe_data
 from fedsim.engine.trained.seen_examples import (
@@ -28,6 +30,7 @@ from fedsim.engine.trained.seen_examples import (
     list_scored_examples,
     list_seen_examples,
 )
+from fedsim.engine.trained.unseen_tests import reject_scores_on_training_examples
 from fedsim.metrics.doubts import WARM_START
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.discovery import find_source_run
@@ -36,7 +39,7 @@ from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.migrations.readings import recover_reading
 from fedsim.run_folder.plugin_files import is_unchanged
-from fedsim.scenario import Scenario, from_dict, to_mapping
+from fedsim.scenario import Scenario, add_source_locations, from_dict, to_mapping
 from fedsim.task import losses
 
 _TEST_KEYS = (
@@ -51,6 +54,7 @@ _TEST_KEYS = (
     "missing",
 )
 _OWN_KEYS = ("test_per_client", "clients", "partition")
+_MIGRATED_KEYS = ("features", "split_by", "gap", "test_rows")
 _ON_CLUSTER = (
     "a study on a cluster gets only these weights, so it cannot tell whether they have seen the test set, and no "
     "epsilon covers them; to check, run one round of each seed on your own machine"
@@ -60,6 +64,14 @@ _NEW_TEST_SET = (
     "`data.test_split_seed` keeps a split only for the same rows in the same order, so give a test set that it has "
     "not seen (`data.test_path`, or `x_test` of arrays)"
 )
+
+
+class NewRun(NamedTuple):
+    """The run that starts from the weights."""
+
+    scenario: Scenario
+    data: ClientData
+    inputs: Sequence[HashedInputFile]
 
 
 @dataclass(frozen=True)
@@ -72,6 +84,7 @@ class WarmStart:
     leak : why the run's scores may be too good.
     differences : all other warnings.
     unchecked : why a leak may have been missed.
+    exchanged : why the weights would predict other classes than the run's.
     """
 
     folder: Path
@@ -79,11 +92,12 @@ class WarmStart:
     leak: str | None
     differences: tuple[str, ...] = ()
     unchecked: str | None = None
+    exchanged: str | None = None
 
     @property
     def warnings(self) -> list[str]:
         """The lines to show before training."""
-        return [f"model.init: warning: {text}" for text in (self.leak, self.unchecked, *self.differences) if text]
+        return [f"model.init: warning: {text}" for text in (self.unchecked, *self.differences) if text]
 
     def summarize(self) -> Summary:
         """Return the section of the summary."""
@@ -91,11 +105,30 @@ class WarmStart:
         return {WARM_START: {key: text for key, text in section.items() if text}}
 
 
-def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | None:
+def reject_leaks(experiment: Experiment) -> None:
+    """Raise ScenarioError if a new run would be scored on examples that it or its source trains on."""
+    try:
+        if experiment.client_evaluation is not None:
+            reject_scores_on_training_examples(experiment.scenario, experiment.data)
+        reject_leaking_source(NewRun(experiment.scenario, experiment.data, experiment.inputs))
+    except LeakError as error:
+        raise add_source_locations(experiment.scenario, error) from None
+
+
+def reject_leaking_source(run: NewRun) -> None:
+    """Raise LeakError if the source has trained on the run's test examples, or numbers its classes otherwise."""
+    found = check_warm_start(run, is_remote=False)
+    if found is not None and found.exchanged:
+        raise LeakError(f"task.positive: {found.exchanged}")
+    if found is not None and found.leak and not run.scenario.evaluate.on_training_examples:
+        raise LeakError(f"model.init: {found.leak}; `evaluate.on_training_examples: true` accepts such scores")
+
+
+def check_warm_start(run: NewRun, *, is_remote: bool) -> WarmStart | None:
     """Compare the run's data with those of its source. Return None if it has no source."""
-    folder = find_source_run(experiment.scenario.model, experiment.scenario.folder)
+    folder = find_source_run(run.scenario.model, run.scenario.folder)
     if folder is None:
-        weights = (Path(file.path) for file in experiment.inputs if file.key[:2] == ("model", "init"))
+        weights = (Path(file.path) for file in run.inputs if file.key[:2] == ("model", "init"))
         if (path := next(weights, None)) and path.suffix == ".npz":
             return WarmStart(
                 path.parent, None, None, unchecked=_ON_CLUSTER if is_remote else _describe_unchecked(_NO_RUN)
@@ -112,20 +145,21 @@ def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | 
         scenario, data = loaded
         record = recover_reading(source.stored, describe_data(data))
         seen = list_seen_examples(scenario, data)
-    own = describe_data(experiment.data)
+    own = describe_data(run.data)
     differences = list(_list_differences(record, own)) if record else []
-    if experiment.privacy_ledger is not None:
+    privacy = run.scenario.effective_privacy
+    if privacy is not None and privacy.delta is not None:
         differences.append(f"epsilon does not cover what {folder} has learned from its data")
-    scored = list_scored_examples(experiment.scenario, experiment.data)
-    is_same_data = _has_same_data(experiment, source)
+    scored = list_scored_examples(run.scenario, run.data)
+    is_same_data = _has_same_data(run, source)
     if scored is None or seen is None or _name_hashed_columns(record) != _name_hashed_columns(own):
-        leak = _compare_splits(experiment, source, inherited.get("unreliable"))
+        leak = _compare_splits(run, source, inherited.get("unreliable"))
     else:
         # Releases before 0.10 recorded the examples of their held-out clients as trained.
-        if is_same_data and not inherited and not _list_split_changes(HELD_OUT, experiment, source):
+        if is_same_data and not inherited and not _list_split_changes(HELD_OUT, run, source):
             scored.pop(HELD_OUT, None)
         part = next((part for part, examples in scored.items() if len(find_leaks(examples, seen))), None)
-        leak = part and _describe_leak(part, experiment, source)
+        leak = part and _describe_leak(part, run, source)
     unchecked = None
     obstacle = _find_obstacle(record, own, has_fingerprints=scored is not None and seen is not None)
     # For the same data, the settings have shown whether the split is the same.
@@ -133,16 +167,27 @@ def check_warm_start(experiment: Experiment, *, is_remote: bool) -> WarmStart | 
         unchecked = _describe_unchecked(obstacle)
     elif not leak and inherited.get("unchecked"):
         unchecked = _describe_unchecked("their run began with weights that could not be checked")
-    return WarmStart(folder, seen, leak, tuple(differences), unchecked)
+    return WarmStart(folder, seen, leak, tuple(differences), unchecked, _describe_exchange(record, own, source))
 
 
-def _has_same_data(experiment: Experiment, source: RunMetadata) -> bool:
-    """Return whether the runs have equal files and equal keys under `data`, except for the seed of the split."""
-    before, now = _list_data_files(experiment, source)
-    config = experiment.scenario.data
-    paths = [file.key[1] for file in experiment.inputs if file.key[0] == "data"]
-    has_same_keys = matches_stored_config(config, source.scenario["data"], [get_split_seed_key(config), *paths])
-    return has_same_keys and [*before.values()] == [*now.values()] and isinstance(experiment.data, Partitioned)
+def _describe_exchange(before: Mapping[str, Any], now: Mapping[str, Any], source: RunMetadata) -> str | None:
+    classes = before.get("classes")
+    if not classes or len(classes) != 2 or now["classes"] != classes[::-1]:
+        return None
+    was_set = (source.scenario.get("task") or {}).get("positive") is not None
+    remedy = f"set it to {classes[1]!r}" if was_set else "remove this key, or train that run with it too"
+    return f"the weights in `model.init` have {classes[1]!r} as their positive class, not {classes[0]!r}; {remedy}"
+
+
+def _has_same_data(run: NewRun, source: RunMetadata) -> bool:
+    """Return whether the runs have equal files and equal keys under `data`, except for some that choose the split."""
+    before, now = _list_data_files(run, source)
+    config = run.scenario.data
+    paths = [file.key[1] for file in run.inputs if file.key[0] == "data"]
+    has_same_keys = matches_stored_config(
+        config, source.scenario["data"], [get_split_seed_key(config), *_MIGRATED_KEYS, *paths]
+    )
+    return has_same_keys and [*before.values()] == [*now.values()] and isinstance(run.data, Partitioned)
 
 
 def _find_obstacle(before: Mapping[str, Any], now: Mapping[str, Any], *, has_fingerprints: bool) -> str | None:
@@ -172,7 +217,9 @@ def _load_data_again(source: RunMetadata) -> tuple[Scenario, ClientData] | None:
     files = [file for file in source.inputs or () if file.key[0] == "data"]
     if settings["data"]["dataset"] not in get_catalog() or any(file.path.endswith(".py") for file in files):
         return None
-    kept = {key: settings[key] for key in ("name", "rounds", "seed", "data", "validation") if key in settings}
+    kept = {
+        key: settings[key] for key in ("name", "rounds", "seed", "data_seed", "data", "validation") if key in settings
+    }
     # The loss can decide whether a table's labels are classes, by which the split is stratified.
     loss = (settings.get("task") or {}).get("loss")
     if loss and loss["kind"] in losses.get_catalog():
@@ -193,34 +240,34 @@ def _name_hashed_columns(record: Mapping[str, Any]) -> tuple[object, ...]:
     return sorted(columns), "window" in record, None if record.get("classes") else json.dumps(record["label"])
 
 
-def _compare_splits(experiment: Experiment, source: RunMetadata, inherited: str | None) -> str | None:
+def _compare_splits(run: NewRun, source: RunMetadata, inherited: str | None) -> str | None:
     """Without fingerprints, doubt any other split of the same files or the same dataset."""
-    scenario = experiment.scenario
-    before, now = _list_data_files(experiment, source)
+    scenario = run.scenario
+    before, now = _list_data_files(run, source)
     is_same = source.scenario["data"]["dataset"] == scenario.data.dataset and not before and not now
     shares_files = before.keys() & now.keys() or {*before.values()} & {*now.values()}
-    if not (is_same or shares_files) or not isinstance(experiment.data, Partitioned):
+    if not (is_same or shares_files) or not isinstance(run.data, Partitioned):
         return None
     parts = [TEST] if scenario.validation is None else [VALIDATION]
-    if experiment.data.own is not None and scenario.evaluate.clients is not None:
+    if run.data.own is not None and scenario.evaluate.clients is not None:
         parts.append(OWN)
     if scenario.evaluate.held_out is not None:
         parts.append(HELD_OUT)
     for part in parts:
-        if {*before.values()} != {*now.values()} or _list_split_changes(part, experiment, source):
-            return _describe_leak(part, experiment, source)
+        if {*before.values()} != {*now.values()} or _list_split_changes(part, run, source):
+            return _describe_leak(part, run, source)
     return inherited
 
 
-def _list_data_files(experiment: Experiment, source: RunMetadata) -> list[dict[str, str]]:
-    both = source.inputs or (), experiment.inputs
+def _list_data_files(run: NewRun, source: RunMetadata) -> list[dict[str, str]]:
+    both = source.inputs or (), run.inputs
     return [{file.path: file.sha256 for file in files if file.key[0] == "data"} for files in both]
 
 
-def _list_split_changes(part: str, experiment: Experiment, source: RunMetadata) -> dict[str, Any]:
+def _list_split_changes(part: str, run: NewRun, source: RunMetadata) -> dict[str, Any]:
     """Return the source's value of each key that gives this run other examples in `part`."""
-    data = experiment.data
-    seed_key = get_split_seed_key(experiment.scenario.data)
+    data = run.data
+    seed_key = get_split_seed_key(run.scenario.data)
     assert isinstance(data, Partitioned)
     is_given = data.given_arrays is not None and data.given_arrays.has_test_set
     is_random = data.time_split is None
@@ -228,26 +275,32 @@ def _list_split_changes(part: str, experiment: Experiment, source: RunMetadata) 
     def read(settings: Mapping[str, Any]) -> dict[str, Any]:
         section = settings["data"]
         keys = {f"data.{key}": section.get(key) for key in (_TEST_KEYS if part == TEST else _TEST_KEYS + _OWN_KEYS)}
-        if is_random and not is_given and hasattr(experiment.scenario.data, seed_key):
-            keys[f"data.{seed_key}"] = settings["seed"] if section.get(seed_key) is None else section[seed_key]
+        # These values only confirm what the data would give anyway, and a migration writes them.
+        keys = {key: None if value in ("random", "per_client") else value for key, value in keys.items()}
+        seed = settings["seed"] if settings.get("data_seed") is None else settings["data_seed"]
+        if is_random and not is_given and hasattr(run.scenario.data, seed_key):
+            keys[f"data.{seed_key}"] = seed if section.get(seed_key) is None else section[seed_key]
         if part != TEST:
-            keys |= {"validation": settings.get("validation"), "seed": settings["seed"] if is_random else None}
+            keys |= {"validation": settings.get("validation"), "data_seed": seed if is_random else None}
         if part == HELD_OUT:
-            keys |= {"evaluate.held_out": (settings.get("evaluate") or {}).get("held_out"), "seed": settings["seed"]}
+            keys |= {"evaluate.held_out": (settings.get("evaluate") or {}).get("held_out"), "data_seed": seed}
         return keys
 
-    now = read(to_mapping(experiment.scenario))
-    return {key: value for key, value in read(source.scenario).items() if value != now[key]}
+    now = read(to_mapping(run.scenario))
+    changes = {key: value for key, value in read(source.scenario).items() if value != now[key]}
+    if not is_random and source.scenario["data"].get("split_by") == "random":
+        changes["data.split_by"] = "random"
+    return changes
 
 
-def _describe_leak(part: str, experiment: Experiment, source: RunMetadata) -> str:
-    before, now = _list_data_files(experiment, source)
+def _describe_leak(part: str, run: NewRun, source: RunMetadata) -> str:
+    before, now = _list_data_files(run, source)
     is_same = {*before.values()} == {*now.values()}
-    is_same &= bool(now) or source.scenario["data"]["dataset"] == experiment.scenario.data.dataset
-    changes = _list_split_changes(part, experiment, source)
+    is_same &= bool(now) or source.scenario["data"]["dataset"] == run.scenario.data.dataset
+    changes = _list_split_changes(part, run, source)
     if part != TEST:
         key = {VALIDATION: "validation", OWN: "data.test_per_client", HELD_OUT: "evaluate.held_out"}[part]
-        remedy = f"train both runs with the same data, clients, `seed` and `{key}`"
+        remedy = f"train both runs with the same data, clients, `data_seed` and `{key}`"
     elif changes and is_same:
         settings = (f"`{key}: {json.dumps(value)}`" for key, value in changes.items())
         remedy = f"to keep its split, set {' and '.join(settings)}"

@@ -221,7 +221,7 @@ def _find_held_out_attackers(scenario: Scenario, num_clients: int) -> ProblemIte
     if attack is None or share is None or not 0 < round(share * num_clients) < num_clients:
         return
     attackers = attack.choose_attackers(num_clients, scenario.seed).mask
-    if count := int((attackers & draw_held_out_clients(share, num_clients, scenario.seed)).sum()):
+    if count := int((attackers & draw_held_out_clients(share, num_clients, scenario.effective_data_seed)).sum()):
         text = f"with seed {scenario.seed}, evaluate.held_out removes {count} of the {attackers.sum()} attackers"
         key = "share" if attack.clients is None else "clients"
         yield ("attack", key), f"{text}, which then never train; list other clients in `attack.clients`"

@@ -13,6 +13,7 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.data.traits import read_data_traits
 from fedsim.models.lora import find_lora
 from fedsim.participation.distributions import LabelDirichlet
+from fedsim.participation.processes.trace import Trace
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.hook_collection import collect_hooks
 from fedsim.privacy.config import ClientSidePrivacy, Privacy
@@ -212,6 +213,8 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
     for path, part in walk_availability(scenario):
         if isinstance(part, LabelDirichlet):
             yield ".".join(path), "chooses the cohorts from the clients' labels"
+        elif isinstance(part, Trace) and part.tie:
+            yield ".".join((*path, "tie")), "chooses the cohorts from the clients' labels"
     if scenario.stop is not None and scenario.stop.metric is not None:
         yield "stop.metric", "chooses the last round from a metric"
     if scenario.server.examples is not None:

@@ -15,7 +15,6 @@ from fedsim.data.text import Text
 from fedsim.data.traits import DataConfig
 from fedsim.personal.local import LocalOnly
 from fedsim.scenario.checks.consistency import predict_environment
-from fedsim.scenario.checks.event_tables import find_traces_of_data
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.idle_settings import (
     find_draws_of_absent_groups,
@@ -261,14 +260,10 @@ def find_setting_warnings(scenario: Scenario, *, single_run: bool = False) -> It
     if not single_run:
         notices += _find_ineffective_compare_options(scenario)
     if isinstance(scenario.data, Table):
-        from fedsim.data.reading.table_checks import find_order_warnings
-
-        validates = scenario.validation is not None or (scenario.tune is not None and not single_run)
-        with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.seed):
-            in_table = [*scenario.data.find_warnings_in(scenario.folder, scenario.seed, scenario.loss_target_kind)]
-            in_table += find_order_warnings(scenario.data, scenario.folder, has_validation=validates)
+        seed = scenario.effective_data_seed
+        with reading_data_for(scenario.task, scenario.evaluate.held_out, seed):
+            in_table = [*scenario.data.find_warnings_in(scenario.folder, seed, scenario.loss_target_kind)]
         notices += [(("data", key), text) for key, text in in_table]
-        notices += find_traces_of_data(scenario, scenario.data)
     if scenario.model.name == "huggingface" and _dataset_uses_character_tokens(scenario.data):
         text = "the model gets one id per character, not the ids of its own tokenizer"
         notices.append((("data", "dataset"), f"{text}; for a pretrained model, use `dataset: table` with `text`"))

@@ -20,6 +20,7 @@ from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.data.traits import read_data_traits
+from fedsim.engine.trained.unseen_tests import without_warnings
 from fedsim.metrics.doubts import is_held_out_score
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.scenario import Scenario, Variant, apply_quick_overrides, load, override
@@ -47,6 +48,7 @@ from fedsim.study.cards.journal import CardJournal, Part, find_recorded_search
 from fedsim.study.cards.provenance import DataHashes
 from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
 from fedsim.study.cards.recorded_runs import keep_recorded_runs, note_earlier_tuning
+from fedsim.study.checks import check_study
 from fedsim.study.comparison.compare import (
     ComparisonPlan,
     list_settings,
@@ -278,11 +280,14 @@ def reproduce(
         # Tables and figures then show the metric of the verdict.
         study = replace(study, metric=card.shown_columns[0])
     runs = study.list_runs()
+    check_study(plain, (run.scenario for run in runs))
     added_runs = [run for run in runs if run.entry in added]
     card = mark_oracles(card, added_runs, report)
     journal = CardJournal(replace(card, tune=_get_tuning(scenario)), Part.parse(only, runs), folder, file, report)
     journal.search = next((part.grid.search.name for part in study.parts if part.grid), None)
-    journal.data_hashes.compute(scenario, study.seeds[0])  # Missing data are reported first.
+    # Missing data are reported first. The runs say all else about them.
+    with without_warnings():
+        journal.data_hashes.compute(scenario, study.seeds[0])
     if shipped is not None:
         journal.read_shipped(shipped)
     runs = study.predict_runs((lambda _: None) if overwrite else journal.look_up, card.last)

@@ -94,7 +94,9 @@ class ActualRun:
         except KeyError:
             text = "does not record who took part in every round; train it again with --overwrite"
             raise ScenarioError(f"{result.folder}: {text}") from None
-        clients = np.flatnonzero(~draw_held_out_clients(scenario.evaluate.held_out, count, scenario.seed))
+        clients = np.flatnonzero(
+            ~draw_held_out_clients(scenario.evaluate.held_out, count, scenario.effective_data_seed)
+        )
         return cls(scenario, cohorts, count, clients, read_population(result.folder, count).get("probability"))
 
     @property

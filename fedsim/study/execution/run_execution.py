@@ -408,7 +408,7 @@ def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tupl
         scenario.evaluate.held_out,
         scenario.task is not None and scenario.task.ignore_index is not None,
         None if scenario.task is None else scenario.task.positive,
-        scenario.seed,
+        scenario.effective_data_seed,
         scenario.folder,
         [file for file in inputs if file.key[0] == "data"],
     )

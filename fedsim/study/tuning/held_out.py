@@ -1,9 +1,10 @@
-"""Keep the test examples of a tuned comparison out of its trials, and say where that is impossible."""
+"""Keep the test examples of a tuned comparison out of its trials."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import reduce
 from hashlib import sha256
 from typing import Any
 
@@ -20,6 +21,7 @@ from fedsim.data.reading.leaf import list_json_files
 from fedsim.data.reading.npz_headers import read_array_headers
 from fedsim.data.reading.table_parsing import splits_by_time
 from fedsim.data.table import Table
+from fedsim.data.time_split import LeakError
 from fedsim.data.traits import read_data_traits
 from fedsim.scenario import Scenario, override
 
@@ -29,17 +31,57 @@ def _is_split_by_time(scenario: Scenario) -> bool:
     return splits_by_time(data) if isinstance(data, Table) else get_builtin_data_option(data, "split_by") == "time"
 
 
-class SplitFixer:
-    """Gives all seeds of a scenario the test set of its own seed."""
+def _redraws_own_tests(scenario: Scenario) -> bool:
+    return bool(read_data_traits(scenario.data).test_per_client) and not _is_split_by_time(scenario)
 
-    def __init__(self, loads_data: bool) -> None:
+
+def reject_other_splits(trial: Scenario, whole: Scenario) -> None:
+    """Raise LeakError if `tune.trials` gives the trials examples on which the comparison is scored."""
+    keys = ["data_seed", "data.test_fraction", "data.test_rows", "data.test_after", "data.split_by"]
+    if whole.data_seed is not None and whole.evaluate.clients is not None:
+        keys += ["data.test_per_client", "data.clients", "data.partition", "evaluate.held_out"]
+    for key in keys:
+        values = [
+            reduce(lambda config, name: getattr(config, name, None), key.split("."), one) for one in (trial, whole)
+        ]
+        if values[0] != values[1]:
+            raise LeakError(f"tune.trials: with another `{key}`, the trials would train on test examples; remove it")
+
+
+class SplitFixer:
+    """Gives all seeds of a scenario the test examples of its own seed.
+
+    With `keeps_client_splits`, each seed still draws its clients' test examples, as for a card that is scored on the
+    common test set.
+    """
+
+    def __init__(self, loads_data: bool, *, keeps_client_splits: bool = True) -> None:
         self._loads_data = loads_data
+        self._keeps_client_splits = keeps_client_splits
         self._hashes: dict[tuple[str, int], bytes] = {}
 
-    def fix(self, scenario: Scenario) -> Scenario:
-        """Set `data.test_split_seed` if it matters. Data with a test set of their own keep their hash."""
-        key = f"data.{get_split_seed_key(scenario.data)}"
-        return override(scenario, [(key, scenario.seed)]) if self._splits_by_seed(scenario) else scenario
+    def fix_all(self, scenarios: Mapping[str, Scenario]) -> dict[str, Scenario]:
+        """Fix the entries of a comparison alike, since they must share their data."""
+        fixes_clients = any(map(self._draws_client_tests, scenarios.values()))
+        return {label: self.fix(one, fixes_clients=fixes_clients) for label, one in scenarios.items()}
+
+    def fix(self, scenario: Scenario, *, fixes_clients: bool = False) -> Scenario:
+        """Set `data_seed` or `data.test_split_seed` if it matters. Data with their own test set keep their hash."""
+        if scenario.data_seed is not None:
+            return scenario
+        if not fixes_clients and not self._draws_client_tests(scenario):
+            fixed = scenario
+            if self._splits_by_seed(scenario):
+                fixed = override(scenario, [(f"data.{get_split_seed_key(scenario.data)}", scenario.seed)])
+            # A custom dataset may draw its test set itself.
+            if not isinstance(fixed.data, CustomData) or not self._differ(fixed, replace(fixed, seed=fixed.seed ^ 1)):
+                return fixed
+        return override(scenario, [("data_seed", scenario.seed)])
+
+    def _draws_client_tests(self, scenario: Scenario) -> bool:
+        if self._keeps_client_splits or scenario.evaluate.clients is None:
+            return False
+        return _redraws_own_tests(scenario) or scenario.evaluate.held_out is not None
 
     def _splits_by_seed(self, scenario: Scenario) -> bool:
         data = scenario.data
@@ -58,13 +100,10 @@ class SplitFixer:
         return (data.test if isinstance(data, Hub) else read_data_traits(data).test_path) is None
 
     def list_caveats(self, scenario: Scenario) -> Iterator[str]:
-        """Yield a sentence for each kind of held-out data that the trials may have met."""
-        is_custom = isinstance(scenario.data, CustomData)
-        if self._splits_by_seed(scenario) or (
-            is_custom and self._differ(scenario, replace(scenario, seed=scenario.seed ^ 1))
-        ):
-            yield "The test set changes with the seed, so tuning may have used test examples."
-        if read_data_traits(scenario.data).test_per_client and not _is_split_by_time(scenario):
+        """Yield a sentence for each of a card's further scores whose examples the trials may have met."""
+        if not self._keeps_client_splits or scenario.data_seed is not None:
+            return
+        if _redraws_own_tests(scenario):
             yield "Each seed redraws the clients' own test sets (`test_per_client`), so tuning used some of their data."
         if scenario.evaluate.held_out is not None:
             yield "Each seed redraws the held-out clients (`evaluate.held_out`), so tuning used some of their data."

@@ -1,0 +1,1 @@
+"""Tests that no default leaks the test set."""

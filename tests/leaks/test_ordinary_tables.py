@@ -1,0 +1,59 @@
+"""The checks for leaks refuse no ordinary table, and take no feature from it."""
+
+import shutil
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn import datasets
+
+from fedsim.cli import main
+from fedsim.data.sources import get_catalog
+from fedsim.scenario import from_dict
+
+
+def assert_reads_as_it_is(data, features, caplog):
+    loaded = from_dict({"name": "s", "rounds": 1, "model": "linear", "data": {"clients": 2} | data}).load_data()
+    columns = [one.column for one in loaded.encodings] if "path" in data else loaded.given_arrays.columns
+    assert [*columns] == [*features]
+    assert loaded.time_split is None
+    assert "note:" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer", "diabetes", "digits"])
+def test_the_tables_of_scikit_learn(name, caplog):
+    frame = getattr(datasets, f"load_{name}")(as_frame=True).frame.astype(
+        {"target": float if name == "diabetes" else int}
+    )
+    features = frame.columns[:-1]
+    for rows in (frame, frame.sort_values(features[2])):
+        rows.to_csv("t.csv", index=False)
+        assert_reads_as_it_is({"dataset": "table", "path": "t.csv", "label": "target"}, features, caplog)
+        assert_reads_as_it_is({"dataset": rows, "label": "target"}, features, caplog)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["letter", "magic", "mushroom"])
+def test_the_downloaded_tables(name, tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("FEDSIM_DATA", str(tmp_path))
+    assert main(["data", "get", name]) == 0
+    source = get_catalog()[name]
+    shutil.copy(source.folder / next(iter(source.files)), "t.csv")
+    features = [f"c{number}" for number in range(pd.read_csv("t.csv").shape[1] - 1)]
+    data = {"dataset": "table", "path": "t.csv", "columns": [*features, "y"], "label": "y", "features": "all"}
+    assert_reads_as_it_is(data | {"missing": "impute"}, features, caplog)
+
+
+def test_a_sorted_measurement_is_no_id(caplog):
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame(
+        {
+            "grams": np.sort(rng.choice(5000, 60, replace=False)),
+            "price_index": np.sort(rng.choice(200, 60, replace=False)),
+            "age": np.arange(20, 80),
+            "rating": np.arange(60) // 12 + 1,
+            "y": rng.integers(1, 6, size=60),
+        }
+    )
+    frame.to_csv("t.csv", index=False)
+    assert_reads_as_it_is({"dataset": "table", "path": "t.csv", "label": "y"}, frame.columns[:-1], caplog)
