@@ -125,6 +125,7 @@ def install() -> None:
     _replace_driver_calls(torch)
     _register_fused_kernels(torch)
     _imitate_cudnn_rnn(torch)
+    _allow_deepcopy(torch)
     _imitate_triton()
 
 
@@ -232,6 +233,18 @@ def _imitate_cudnn_rnn(torch) -> None:
     torch.backends.cudnn.rnn.get_cudnn_mode = lambda mode: 0
     torch._use_cudnn_rnn_flatten_weight = lambda: True
     torch._cudnn_rnn_flatten_weight = flatten
+
+
+def _allow_deepcopy(torch) -> None:
+    """A CPU build of PyTorch cannot create a bare CUDA storage, which `deepcopy` of a tensor needs."""
+    original = torch.Tensor.__deepcopy__
+
+    def deepcopy(tensor, memo):
+        if tensor.is_cuda and tensor.is_leaf:
+            return tensor.detach().clone().requires_grad_(tensor.requires_grad)
+        return original(tensor, memo)
+
+    torch.Tensor.__deepcopy__ = deepcopy
 
 
 def _imitate_triton() -> None:
