@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, overload
 
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, find_warnings, from_dict, load, override
-from fedsim.scenario.keywords import KEYWORD_SHORTHANDS as KEYWORD_SHORTHANDS
-from fedsim.scenario.keywords import to_dotted_overrides as to_dotted_overrides
+from fedsim.scenario.keywords import to_dotted_overrides
 from fedsim.scenario.loading import load_for_single_run
 from fedsim.system.garbage_collection import freeing_finished_runs
 

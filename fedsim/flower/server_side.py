@@ -27,11 +27,7 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.data.client_naming import naming_clients
 from fedsim.engine.experiment import compute_objective_weights
 from fedsim.flower.deployment import Saving
-from fedsim.flower.flat_model import BATCH_NORM_BUFFERS as BATCH_NORM_BUFFERS
 from fedsim.flower.gossip import ServerAppGossip
-from fedsim.flower.replies import NUM_EXAMPLES_KEY as NUM_EXAMPLES_KEY
-from fedsim.flower.rounds import CONNECTION_WAIT_S as CONNECTION_WAIT_S
-from fedsim.flower.rounds import POLL_INTERVAL_S as POLL_INTERVAL_S
 from fedsim.flower.server_app_strategy import ServerAppStrategy as ServerAppStrategy
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.selector import reject_adaptive_selector

@@ -21,7 +21,6 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import CohortFileReplayProcess
 from fedsim.participation.processes.trace import Trace, open_log
 from fedsim.participation.schedules.file import read_schedule
-from fedsim.participation.traces.fit_quality import MAX_SAMPLED_CLIENTS as MAX_SAMPLED_CLIENTS
 from fedsim.participation.traces.fit_quality import compute_autocovariance, list_misfits
 from fedsim.participation.traces.log import DeviceLog
 from fedsim.participation.traces.replay import AvailabilityTraceProcess

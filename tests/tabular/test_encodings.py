@@ -10,7 +10,7 @@ from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 
 SITES = ("Plzeň", "Přerov", "Třebíč")
-TABLE = "site,a,y\n" + "".join(f"{SITES[k % 3]},{k},{('zdravý', 'chřipka')[k % 2]}\n" for k in range(30))
+TABLE = "site,a,y\n" + "".join(f"{SITES[k % 3]},{k * k % 7},{('zdravý', 'chřipka')[k % 2]}\n" for k in range(30))
 BASE = {
     "name": "czech",
     "rounds": 2,
