@@ -24,7 +24,7 @@ from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.target_files import write_target_files
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import ScenarioError
-from fedsim.core.addresses import hide_passwords
+from fedsim.core.addresses import hide_known_secrets, hide_option
 from fedsim.core.wording import count_noun
 from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.metrics.summary_types import Summary
@@ -331,9 +331,9 @@ def _collect_final_metrics(point: SweepRun) -> dict[str, float]:
 def _build_run_result_row(point: SweepRun) -> dict[str, Any]:
     outcome = point.outcome
     summary: Summary = outcome.summary if outcome is not None else {}
+    shown = {key: hide_option(key, value) for key, value in point.values.items()}
     row: dict[str, Any] = {
-        key: value if isinstance(value, int | float) else hide_passwords(str(value))
-        for key, value in point.values.items()
+        key: value if isinstance(value, int | float) else hide_known_secrets(str(value)) for key, value in shown.items()
     }
     row |= {
         "status": outcome.status if outcome is not None else "not run",

@@ -140,6 +140,8 @@ def test_no_file_of_a_study_has_a_secret():
         study = fedsim.compare("s.yaml", seeds=1, out="runs/study", parallel=1)
         assert [entry.outcome.was_reused for entry in study.entries] == [is_repeated] * 2
     assert call("resume", str(study.entries[1].outcome.folder), "--rounds", "3", "-q") == 0
+    other = {"strategy": RULE, "sweep": {"strategy.api_key": [f"{SECRET}-{k}-of-the-rule" for k in "ab"]}}
+    fedsim.sweep(scenario | other, out="runs/sweep", parallel=1)
     assert find_secret() == []
 
 

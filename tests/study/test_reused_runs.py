@@ -44,9 +44,7 @@ def test_a_deleted_run_is_trained_again_beside_its_folder():
     assert [(outcome.was_reused, outcome.folder) for outcome in compare()] == [(True, one.folder) for one in again]
 
 
-def test_warnings_about_the_data_return_when_runs_are_reused_or_copied(caplog, monkeypatch):
-    # This check would load the data again.
-    monkeypatch.setattr("fedsim.study.execution.copied_runs._has_same_data", lambda *_: True)
+def test_warnings_about_the_data_return_when_runs_are_reused_or_copied(caplog):
     Path("data.py").write_text(LOADER)
     scenario = {"name": "a", "rounds": 1, "data": {"dataset": "./data.py:load", "clients": 2}, "model": "linear"}
     for out, is_reused in (("runs/study", False), ("runs/study", True), ("runs/copy", True)):

@@ -10,14 +10,18 @@ from typing import Any, Final
 import numpy as np
 
 from fedsim.core import ClientData
+from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
 from fedsim.data.hub import Hub
-from fedsim.data.lazy import LazyData
+from fedsim.data.lazy import LazyArray, LazyData
+from fedsim.data.lazy_masks import LazyMasks
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import find_plugins
 
 DATA_HASH_KEY: Final = "data_sha256"
 """The key in the summary."""
+SAMPLE_SIZE = 256
+ROWS_PER_CLIENT = 4
 
 
 def has_unhashed_data(scenario: Scenario) -> bool:
@@ -35,8 +39,28 @@ def hash_data(data: ClientData) -> str | None:
     return digest.hexdigest()
 
 
+def hash_loaded_data(data: ClientData) -> str:
+    """Return a SHA-256 of any data. Of examples that are read on demand, it covers only an evenly spaced sample."""
+    described: Any = data
+    if not isinstance(data, Partitioned):
+        clients = _space_evenly(data.num_clients, SAMPLE_SIZE // ROWS_PER_CLIENT)
+        clients = clients[data.num_examples[clients] > 0]
+        positions = np.linspace(0, data.num_examples[clients] - 1, ROWS_PER_CLIENT, dtype=np.int64, axis=1)
+        described = data.num_examples, data.rows(clients, positions), data.test
+    digest = sha256()
+    for part in _list_parts(described):
+        digest.update(part)
+    return digest.hexdigest()
+
+
+def _space_evenly(count: int, most: int) -> Ids:
+    return np.linspace(0, count - 1, min(count, most), dtype=np.int64)
+
+
 def _list_parts(value: Any) -> Iterator[bytes | memoryview]:
-    if is_dataclass(value):
+    if isinstance(value, LazyArray | LazyMasks):
+        yield from _list_parts([value.rows, value[_space_evenly(len(value), SAMPLE_SIZE)]])
+    elif is_dataclass(value):
         yield from _list_parts([getattr(value, field.name) for field in fields(value)])
     elif isinstance(value, dict):
         yield from _list_parts([*value.items()])

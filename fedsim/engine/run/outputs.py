@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -74,6 +74,7 @@ class RunOutputs:
         self.recorder = RunEventRecorder(sinks, EventLog(folder.path), catalog)
         self.backup: RunResultsBackup | None = None
         self.warm_start: WarmStart | None = None
+        self.sources: Mapping[str, object] = {}
         self.trained_by: tuple[TrainedBy, ...] = ()
 
     def begin(self, experiment: Experiment, inherited: Iterable[Event] | None, after_round: int) -> None:
@@ -122,6 +123,7 @@ class RunOutputs:
             experiment.native_library,
             self.mkl_branches,
             self.trained_by,
+            self.sources,
         )
 
     def finish(self, summary: Summary, write_models: Callable[[], None], notice: Callable[[str, str], None]) -> Summary:

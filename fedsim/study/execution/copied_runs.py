@@ -19,13 +19,11 @@ from fedsim.analysis.frames import open_database_for_reading
 from fedsim.analysis.run_result import RunResult
 from fedsim.clients import mkl
 from fedsim.core import FedsimError
-from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
 from fedsim.metrics.events import new_run_id
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.run_folder.checksums import find_damaged_files
 from fedsim.run_folder.copies import copy_finished_run
 from fedsim.run_folder.discovery import is_study
-from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.reader import read_folder
@@ -45,13 +43,14 @@ from fedsim.study.execution.run_execution import (
     resolve_local_device,
     with_shared_results_database,
 )
+from fedsim.study.execution.run_sources import SourceCheck
 from fedsim.study.execution.run_warnings import repeat_data_warnings
 from fedsim.study.execution.stored_runs import has_same_settings, is_outdated
 
 log = logging.getLogger(__name__)
 
 
-def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[int, RunResult]:
+def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex, sources: SourceCheck) -> dict[int, RunResult]:
     """Copy the runs that another study has finished with the same settings, and remove them from `jobs`."""
     pending = {
         index: with_shared_results_database(job.scenario, job.folder)
@@ -60,12 +59,11 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex) -> dict[in
     }
     targets = {index: resolve_run_database_address(jobs[index].folder, s.metrics.store) for index, s in pending.items()}
     copied = {}
-    hashes: list[tuple[object, str | None]] = []
     for index, original in _find_candidates(plan, targets, jobs):
         if (
             index not in copied
             and _is_same_run(original, plan[index])
-            and _has_same_data(original, plan[index], hashes)
+            and _has_same_sources(original, plan[index], sources)
         ):
             try:
                 copied[index] = _copy_run(original, targets[index], jobs[index].folder, pending[index])
@@ -140,21 +138,9 @@ def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
     return on_cpu == (resolve_local_device(planned.scenario.engine) == "cpu") and not find_damaged_files(folder)
 
 
-def _has_same_data(folder: Path, planned: PlannedRun, hashes: list[tuple[object, str | None]]) -> bool:
-    """Compare the loaded data if the input files do not cover it. `hashes` is a cache."""
-    scenario = planned.scenario
-    if not has_unhashed_data(scenario):
-        return True
-    if not (stored := read_summary(folder).get(DATA_HASH_KEY)):
-        return False
-    from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
-
-    key = identify_data(scenario, planned.inputs), scenario.model
-    if all(known != key for known, _ in hashes):
-        # The run reports an error itself, and the data may exist only on a cluster.
-        with suppress(FedsimError):
-            hashes.append((key, hash_data(convert_data_for_model(scenario, scenario.load_data()))))
-    return (key, stored) in hashes
+def _has_same_sources(folder: Path, planned: PlannedRun, sources: SourceCheck) -> bool:
+    run = folder, planned.scenario, identify_data(planned.scenario, planned.inputs)
+    return sources.is_same_data(*run) and not sources.find_change(*run)
 
 
 def _copy_run(original: Path, address: str, folder: Path, scenario: Scenario) -> RunResult:

@@ -23,14 +23,15 @@ from fedsim.core.config.input_files import (
 )
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
-from fedsim.core.run_files import LOCK_FILE, SPOOL_FILE
+from fedsim.core.run_files import LOCK_FILE, METADATA_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.run.node_count import choose_node_count
+from fedsim.metrics.output_paths import find_folder_of_original
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.discovery import PLAN_FILE, STUDY_METADATA_FILE
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, FrozenWeightsHash, RunMetadata, read_study_metadata
-from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, was_cut_off_at_start
+from fedsim.run_folder.state import has_lock_file, has_scenario, is_branch, read_ending, read_json, was_cut_off_at_start
 from fedsim.run_folder.user_files import find_user_files, require_free_names
 from fedsim.run_folder.writer import RunFolder, wait_for_folder_locks
 from fedsim.scenario import (
@@ -53,6 +54,7 @@ from fedsim.scenario.plugins import (
 )
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.execution.cluster.connection import keep_ray_session_open
+from fedsim.study.execution.run_sources import SourceCheck, describe_sources
 from fedsim.study.execution.run_warnings import (
     UNCOUNTED,
     RunWarning,
@@ -72,7 +74,13 @@ from fedsim.study.execution.stored_runs import (
     is_outdated,
 )
 from fedsim.study.shared_metrics import warn_of_unmeasured_metrics
-from fedsim.system.files import atomic_write, check_path_is_valid, remove_temporary_files, reporting_disk_errors
+from fedsim.system.files import (
+    atomic_write,
+    check_path_is_valid,
+    is_temporary_name,
+    remove_temporary_files,
+    reporting_disk_errors,
+)
 from fedsim.system.owned_files import require_own_state
 
 if TYPE_CHECKING:
@@ -229,11 +237,11 @@ def lock_study_folder(out: str | Path | None, prefix: str, plan: Sequence[Planne
     return open_study_folder(out, name)
 
 
-def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
+def choose_run_folders(parent: Path, plan: Sequence[PlannedRun], sources: SourceCheck) -> list[Path]:
     """Return the output folder of each planned run, named after the run's label and a hash of its settings.
 
-    A run that is outdated, or that was deleted from its database, stays as it is, and the planned run gets a folder
-    beside it.
+    A run that is outdated, whose sources have changed, or that was deleted from its database, stays as it is. The
+    planned run gets a folder beside it.
     """
     # Imported here, so that a worker does not wait for the database libraries.
     from fedsim.store.deleted_runs import is_deleted
@@ -245,11 +253,21 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
             name = f"{name_run_folder(run.label)}-{compute_run_hash(run.scenario, run.inputs)}"
             number = 2
             path = parent / name
-            while path in folders or is_branch(path) or is_outdated(path) or is_deleted(reader, path):
+            while (
+                path in folders
+                or is_branch(path)
+                or is_outdated(path)
+                or is_deleted(reader, path)
+                or _find_changed_source(path, run, sources)
+            ):
                 path = parent / f"{name}-{number}"
                 number = number + 1
             folders.append(path)
     return folders
+
+
+def _find_changed_source(folder: Path, planned: PlannedRun, sources: SourceCheck) -> str:
+    return sources.find_change(folder, planned.scenario, identify_data(planned.scenario, planned.inputs))
 
 
 def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = False) -> RunResult | None:
@@ -281,7 +299,7 @@ def find_finished_run(folder: Path, planned: PlannedRun, *, or_diverged: bool = 
 
 
 def split_finished_and_pending_runs(
-    parent: Path, plan: Sequence[PlannedRun], *, overwrite: bool
+    parent: Path, plan: Sequence[PlannedRun], sources: SourceCheck, *, overwrite: bool
 ) -> tuple[dict[int, RunResult], JobsByIndex]:
     """Split a study's planned runs into those that already finished in the folder `parent` and those still to run.
 
@@ -290,7 +308,7 @@ def split_finished_and_pending_runs(
     """
     finished = {}
     jobs = {}
-    for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan), plan, strict=True)):
+    for index, (folder, planned) in enumerate(zip(choose_run_folders(parent, plan, sources), plan, strict=True)):
         if not overwrite and (result := find_finished_run(folder, planned)) is not None:
             finished[index] = result
             repeat_data_warnings(folder.name, result.summary)
@@ -323,7 +341,9 @@ def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, pla
         log.warning("%s: %s", folder, line)
 
 
-def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun], outdated: Collection[Path]) -> list[str]:
+def explain_why_runs_are_repeated(
+    parent: Path, plan: Sequence[PlannedRun], outdated: Collection[Path], sources: SourceCheck
+) -> list[str]:
     """Return, for each planned run, why an earlier run with its label cannot be reused, such as a changed input file.
 
     The reason is an empty string if there is no earlier run, or if the earlier run can be reused.
@@ -343,7 +363,8 @@ def explain_why_runs_are_repeated(parent: Path, plan: Sequence[PlannedRun], outd
         if not run_used_same_plugin_objects(same[-1].run, planned.scenario):
             plugins = ", ".join(list_plugins_without_source_file(planned.scenario))
             return f"{plugins}: has no source file, so it may have changed"
-        return "; ".join(describe_input_changes(same[-1].inputs or (), planned.inputs))
+        changes = describe_input_changes(same[-1].inputs or (), planned.inputs)
+        return "; ".join(changes) or _find_changed_source(same[-1].stored.folder, planned, sources)
 
     return [explain(run) for run in plan]
 
@@ -367,8 +388,9 @@ def open_study_folder(out: str | Path | None, default: str) -> Iterator[Path]:
             raise ScenarioError(f"--out {path}: is the folder of a single run, not of a study; choose another folder")
         with suppress(*METADATA_ERRORS):
             STUDY_FORMAT.upgrade(json.loads((path / STUDY_METADATA_FILE).read_bytes()), path)
-        # A study that is killed right at its start leaves only these.
-        others = [item for item in path.iterdir() if item.name not in (LOCK_FILE, STUDY_METADATA_FILE, PLAN_FILE)]
+        # A study that is killed right at its start leaves only these, or their temporary files.
+        first_files = (LOCK_FILE, STUDY_METADATA_FILE, PLAN_FILE)
+        others = [item for item in path.iterdir() if item.name not in first_files and not is_temporary_name(item.name)]
         if others and not any((path / name).exists() for name in STUDY_OUTPUTS) and not any(map(has_scenario, others)):
             raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
         require_own_state(path, STUDY_STATE_FILES)
@@ -394,7 +416,9 @@ def clean_up_after_killed_study(path: Path) -> None:
         # Imported here, so that the database libraries load only if there are events to flush.
         from fedsim.store.sink import write_spool_file_to_its_database
 
-        write_spool_file_to_its_database(spool)
+        # The spool of a copy names the original's database.
+        if find_folder_of_original(spool.parent, read_json(spool.with_name(METADATA_FILE))) is None:
+            write_spool_file_to_its_database(spool)
 
 
 def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tuple[object, ...]:
@@ -558,6 +582,7 @@ class SequentialScenarioRunner:
         exists |= was_cut_off_at_start(folder)
         with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
+            session.outputs.sources = describe_sources(scenario, data)
             session.data_warnings = self._data_texts
             return Run.from_session(session, (yield from session.run_as_pausable_generator()))
 

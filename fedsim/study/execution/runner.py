@@ -22,6 +22,7 @@ from fedsim.study.execution.run_execution import (
     explain_why_runs_are_repeated,
     split_finished_and_pending_runs,
 )
+from fedsim.study.execution.run_sources import SourceCheck
 from fedsim.study.execution.run_warnings import report_limits
 from fedsim.study.execution.stored_runs import find_outdated_runs, note_replaced_runs
 from fedsim.study.execution.workers import WorkerPool, run_study_jobs
@@ -60,6 +61,7 @@ class StudyRunner:
     pool: WorkerPool | None = None
     _outdated: dict[Path, dict[Path, str]] = field(default_factory=dict, repr=False)
     """The outdated runs in each folder, which its first batch looks up. The copies that `replace` makes share it."""
+    _sources: SourceCheck = field(default_factory=SourceCheck, repr=False)
 
     def run(
         self,
@@ -74,10 +76,10 @@ class StudyRunner:
         if self.folder not in self._outdated:
             self._outdated[self.folder] = find_outdated_runs(self.folder)
         outdated = self._outdated[self.folder]
-        reasons = explain_why_runs_are_repeated(self.folder, plan, outdated)
-        results, jobs = split_finished_and_pending_runs(self.folder, plan, overwrite=self.overwrite)
+        reasons = explain_why_runs_are_repeated(self.folder, plan, outdated, self._sources)
+        results, jobs = split_finished_and_pending_runs(self.folder, plan, self._sources, overwrite=self.overwrite)
         if self.copies:
-            results |= copy_finished_runs(plan, jobs)
+            results |= copy_finished_runs(plan, jobs, self._sources)
         if self.journal is not None:
             for index, run in enumerate(plan):
                 if index in results:
