@@ -20,8 +20,6 @@ WARM_START: Final = "warm_start"
 PROBE_MARKS: Final = "probe_marks"
 OWN_RULE = "this"
 
-IGNORED_DESIGN = "the run began before release 0.8, and keeps an estimate that ignores its sampling design"
-IGNORED_WORK = "the run began before release 0.8, and does not count the clients' unequal local steps"
 RESCALED = "stored updates are rescaled to a changing learning rate, and that factor counts as weight"
 PLAIN_STEPS = "gossip counts all local steps alike, but momentum, a proximal term or a schedule makes them differ"
 REMEMBERED = (
@@ -31,9 +29,6 @@ REMEMBERED = (
 PROBE_MEASURES = "`probe` measures the update's error instead"
 SAME_PHASE = "the probe draws all cohorts at one point of the cycle, so it counts their change over time as bias"
 UNPLANNED_FAILURES = "clients failed, and the sampling design knows only the failures of `faults`"
-IGNORED_WAITING = (
-    "the run began before release 0.10, and counts only the devices' work, without the waiting on its trace"
-)
 UNEQUAL_ROUNDS = "the traces disagree on round_s, so the time counts only the devices' work; give all the same round_s"
 OVERRUNS = (
     "rounds that outlast round_s add over 5 % to the time, while the log advances only by round_s; "

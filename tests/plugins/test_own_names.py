@@ -82,6 +82,8 @@ def test_a_stored_run_keeps_what_its_names_meant(tmp_path, monkeypatch):
     assert type(fedsim.open_run(own).load_model()).__name__ == "Net"
     assert fedsim.resume(own, rounds=3).status == "completed"
     assert type(fedsim.open_run(built_in).load_model()).__name__ != "Net"
+    branch = fedsim.branch(built_in, rounds=3, out=tmp_path / "branch")
+    assert branch.summary["params_sha256"] == expected
     assert fedsim.resume(built_in, rounds=3).summary["params_sha256"] == expected
     del sys.modules["own_parts"]
 

@@ -17,9 +17,10 @@ from fedsim.analysis.views.dashboard import Drawing
 from fedsim.cli import main
 from fedsim.engine.run.run import execute_run
 from fedsim.metrics import RunEnded
-from fedsim.metrics.doubts import IGNORED_DESIGN, IGNORED_WORK, PLAIN_STEPS, REMEMBERED, RESCALED
+from fedsim.metrics.doubts import PLAIN_STEPS, REMEMBERED, RESCALED
 from fedsim.metrics.sinks.base import Sink
 from fedsim.run_folder.formats.summary import read_summary, write_summary
+from fedsim.run_folder.migrations.doubts import IGNORED_DESIGN, IGNORED_WORK
 from fedsim.scenario import dump, from_dict
 from fedsim.service.app import create_app
 from fedsim.service.pages import build_run_page

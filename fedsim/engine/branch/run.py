@@ -149,7 +149,8 @@ def _change_scenario(
 ) -> tuple[Scenario, list[Change]]:
     past = parent.run
     single_run = [(name, None) for name in sorted(STUDY_SECTIONS) if getattr(past.scenario, name) is not None]
-    with loading_saved_scenario() if past.metadata.began_in_earlier_release else nullcontext():
+    checks = loading_saved_scenario() if past.metadata.began_in_earlier_release else nullcontext()
+    with checks, past.metadata.keeping_its_built_ins():
         scenario = override(past.scenario, [*single_run, *overrides])
         changes = list_changes(past.scenario, scenario, parent.round)
         warned = set()

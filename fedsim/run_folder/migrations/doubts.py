@@ -10,13 +10,7 @@ import re
 from collections.abc import Mapping
 from functools import lru_cache
 
-from fedsim.metrics.doubts import (
-    IGNORED_DESIGN,
-    IGNORED_WAITING,
-    IGNORED_WORK,
-    RESCALED,
-    suggest_probe,
-)
+from fedsim.metrics.doubts import RESCALED, suggest_probe
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.measured.time import VIRTUAL_S
@@ -30,6 +24,11 @@ from fedsim.metrics.setting_doubts import (
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.migrations.releases import FORMATS, RELEASES
 
+IGNORED_DESIGN = "the run began before release 0.8, and keeps an estimate that ignores its sampling design"
+IGNORED_WORK = "the run began before release 0.8, and does not count the clients' unequal local steps"
+IGNORED_WAITING = (
+    "the run began before release 0.10, and counts only the devices' work, without the waiting on its trace"
+)
 _CHANGES_COHORT = re.compile(r"(.+\.)?participation\.(.+\.)?(select|modulate)\..+|devices\.deadline_s|privacy\.budget")
 _INDEPENDENT = {"full", "bernoulli", "markov", "cyclic", "groups", "all_of"}
 _RESCALING_RULES = ("fedvarp", "mifa", "fedar")

@@ -46,7 +46,6 @@ from fedsim.study.cards.added_methods import (
 )
 from fedsim.study.cards.journal import CardJournal, Part, find_recorded_search
 from fedsim.study.cards.provenance import DataHashes
-from fedsim.study.cards.provenance import compute_dataset_sha256 as compute_dataset_sha256
 from fedsim.study.cards.recorded_runs import keep_recorded_runs, note_earlier_tuning
 from fedsim.study.checks import check_study
 from fedsim.study.comparison.compare import (
