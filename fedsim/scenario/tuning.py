@@ -13,7 +13,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import explain_unrankable_metric
 
 Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
-SEARCHES = ("climb", "pattern")
+SEARCHES = ("careful", "climb", "pattern")
 Budget = int | Literal["auto"]
 
 
@@ -31,8 +31,9 @@ class Tuning:
     momentum: bool = field(default=False, metadata=ADDED_LATER)
     """Also tune the server's momentum of each entry that can take it and does not write a `server_optimizer`."""
     search: str | None = field(default=None, metadata=ADDED_LATER)
-    """How the budget is spent. `climb` moves to better neighbors and repeats close calls. `pattern` is a coarser
-    search. With null, a study climbs, and a card continues with the search of its records."""
+    """How the budget is spent. `careful` moves to better neighbors, repeats close calls, and avoids the edge of
+    collapse. `climb` lacks that caution, and `pattern` is coarser. Null means `careful`, or for a card the search of
+    its records."""
     grid: Grid = field(default_factory=dict)
     """Values by dotted key. With a budget, the search starts from their combinations, and from the scenario's values of
     the rates that are not listed. Without one, no entry gets more trials than this grid has."""
@@ -59,7 +60,7 @@ class Tuning:
             problem = "has been removed" if self.search == "race" else "is unknown"
             remedy = f"remove this key to get the default search, or choose from {', '.join(SEARCHES)}"
             yield "search", f"the search {self.search!r} {problem}; {remedy}"
-        elif self.search not in (None, "climb") and (self.budget == "auto" or self.until is not None or self.momentum):
+        elif self.search == "pattern" and (self.budget == "auto" or self.until is not None or self.momentum):
             yield (
                 "search",
                 f"{self.search} cannot do `budget: auto`, `until` or `momentum`; remove it, or give a budget alone",

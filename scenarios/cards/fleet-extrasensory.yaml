@@ -35,7 +35,7 @@ compare:
   - {name: FedAvgM, strategy: {name: fedavgm}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
 
-tune: {budget: auto, momentum: true, trials: {evaluate.update_variance: false}}
+tune: {search: climb, budget: auto, momentum: true, trials: {evaluate.update_variance: false}}
 
 evaluate: {every: 12}
 

@@ -47,6 +47,7 @@ compare:
   - {name: Gossip with balance, strategy: {name: gossip, preset: rare, evaluate_nodes: 3}, server: {average_rounds: null}}
 
 tune:
+  search: climb
   budget: auto
   momentum: true
   entries:

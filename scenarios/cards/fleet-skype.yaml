@@ -43,6 +43,7 @@ compare:
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
 
 tune:
+  search: climb
   budget: auto
   momentum: true
   trials: {validation: 0.1, evaluate.clients: null, evaluate.update_variance: false}

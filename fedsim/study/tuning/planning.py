@@ -27,8 +27,11 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.tuning import count_allowed_runs
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
+from fedsim.study.tuning.adaptive import TAU, TAU_STEP, is_adaptive, read_open_tau
 from fedsim.study.tuning.momentum import drop_idle_momentum, explain_no_momentum, read_momentum
 from fedsim.study.tuning.optimized_metric import remove_early_stopping_target
+from fedsim.study.tuning.searches.careful import Careful
+from fedsim.study.tuning.searches.climb import Climb
 from fedsim.study.tuning.searches.closing import Closing
 from fedsim.study.tuning.searches.search import Search, choose_search
 from fedsim.study.tuning.searches.space import Axis, Point, Scale, Scores, Space
@@ -75,6 +78,7 @@ class MethodSearch:
         trial: Mapping[str, Any],
         *,
         has_horizon: bool = False,
+        has_decades: bool = False,
     ) -> None:
         self.label = label
         self.grid = grid
@@ -82,7 +86,9 @@ class MethodSearch:
         axes = {key: _build_axis(scenario, key, values) for key, values in grid.items()}
         if has_horizon and MOMENTUM in axes and axes[MOMENTUM].kind != "choice":
             axes[MOMENTUM] = Axis(axes[MOMENTUM].starts, "momentum")
-        self.space = Space([*axes.values()], self._is_valid)
+        if has_decades and TAU in axes and axes[TAU].kind == "number":
+            axes[TAU] = replace(axes[TAU], step=TAU_STEP)
+        self.space = Space([*axes.values()], self._is_valid, is_adaptive(scenario))
         self._scenario = scenario
         self._trial = trial
         self._candidates: dict[Point, TuningCandidate] = {}
@@ -185,9 +191,10 @@ class TuningGrid:
     @cached_property
     def search(self) -> Search:
         """What proposes the points of every method."""
-        if self.request.aims_at_margin:
-            return Closing(self.request.until)
-        return choose_search(self.request)
+        search = choose_search(self.request)
+        if self.request.aims_at_margin and isinstance(search, Climb):
+            return Closing(self.request.until, search)
+        return search
 
     def count_trials(self, label: str) -> int:
         """Return the most trials of a method, each of which takes `request.num_seeds` runs."""
@@ -202,9 +209,11 @@ class TuningGrid:
 
     @property
     def tuned_axes(self) -> CandidateValues:
-        """The requested keys, and the rates that some method tunes."""
+        """The requested keys, and the others that some method tunes."""
         tuned = {key: values for search in self.searches.values() for key, values in search.grid.items()}
-        return {key: values or tuned[key] for key, values in self.request.all_axes.items() if values or key in tuned}
+        requested = self.request.all_axes
+        axes = {key: values or tuned[key] for key, values in requested.items() if values or key in tuned}
+        return axes | {key: values for key, values in tuned.items() if key not in axes}
 
     @property
     def points(self) -> tuple[TuningCandidate, ...]:
@@ -275,11 +284,18 @@ def build_tuning_grid(
             f"{request.name_option()}: the compared methods have different `validation` settings, but tuning needs one "
             "validation split; set `validation` once, for the whole scenario"
         )
+    if any(grid and scenarios[label].client.app is not None for label, grid in grids.items()):
+        raise ScenarioError(
+            f"{request.name_option()}: a Flower app (`client.app`) reads its own training data, so tuning cannot hold "
+            "out a part of them; remove `tune`, and try the values with `fedsim sweep`"
+        )
     exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
     validation = None if exact else request.trial_overrides.get("validation") or first.validation or DEFAULT_VALIDATION
     trial = {**request.trial_overrides, "validation": validation, "probe": None}  # Tuning needs no probe.
     searches = {
-        label: MethodSearch(label, scenarios[label], grid, trial, has_horizon=request.aims_at_margin)
+        label: MethodSearch(
+            label, scenarios[label], grid, trial, has_horizon=request.aims_at_margin, has_decades=_tunes_tau(request)
+        )
         for label, grid in grids.items()
         if grid
     }
@@ -356,6 +372,14 @@ def _choose_grids(
                 grid[key] = (rate,)
             else:
                 skip_reasons[label, key] = "it accepts no other value" if rate else "it is not set to a positive value"
+        is_fixed = TAU in (*explicit_keys[label], *setting_keys, *request.fixed_keys, *request.trial_overrides)
+        if (
+            _tunes_tau(request)
+            and not is_fixed
+            and (tau := read_open_tau(scenario))
+            and (label, TAU) not in skip_reasons
+        ):
+            grid.setdefault(TAU, (tau,))
         grids[label] = grid
     _reject_untunable_keys(request, request.axes, scenarios, skip_reasons)
     for label, own in request.axes_by_label.items():
@@ -367,6 +391,10 @@ def _choose_grids(
                 skip_reasons[label, key] = reason
         grids[label] = {key: values for key, values in wanted.items() if (label, key) not in skip_reasons}
     return grids, skip_reasons
+
+
+def _tunes_tau(request: HyperparameterTuningOptions) -> bool:
+    return request.budget == "auto" and isinstance(choose_search(request), Careful)
 
 
 def _reject_duplicates(request: HyperparameterTuningOptions, key: str, values: tuple[Any, ...]) -> tuple[Any, ...]:

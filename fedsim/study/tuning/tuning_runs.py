@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from math import isnan, nan
-from statistics import fmean
+from math import isnan, nan, sqrt
 
 import numpy as np
 
@@ -23,6 +22,9 @@ from fedsim.study.tuning.optimized_metric import choose_search_metric
 from fedsim.study.tuning.planning import TuningCandidate, TuningGrid
 from fedsim.study.tuning.searches.search import Conclusion
 from fedsim.study.tuning.searches.space import CHANCE, Point, Scale
+
+LEAST_GAIN = 0.01
+"""The share of its untrained error that a model must remove to count as having learned."""
 
 Execute = Callable[[Sequence[PlannedRun]], Sequence[RunResult]]
 OnBatch = Callable[[Sequence[tuple[Point, PlannedRun]]], None]
@@ -158,29 +160,43 @@ class TuningProgress:
         half = trial.outcome.summary.get("rounds", 0) // 2
         return trial.read_last(metric, self.grid.search.late_evaluations, after=half) or trial.read_last(metric, 1)
 
-    def _read_values(self, trials: Sequence[Trial], metric: str) -> tuple[float, ...]:
-        return tuple(float(np.mean(self._read_averaged(trial, metric) or nan)) for trial in trials)
+    def _score_trials(self, label: str) -> dict[Point, tuple[float, ...]]:
+        """Return the score of each of a method's runs, in the metric's own direction."""
+        metric = self._choose_metric(label)
+        sign = self._read_sign(label)
+        scale = self._read_scale(label)
 
-    def _has_learned(self, label: str, trials: Sequence[Trial]) -> bool:
-        """Return False if the trials are known to score no better than their untrained models."""
+        def score(trial: Trial) -> float:
+            late = [sign * value for value in self._read_averaged(trial, metric)]
+            return sign * self.grid.search.score(late, scale) if late else nan
+
+        return {point: tuple(map(score, trials)) for point, trials in self._group_trials(label).items()}
+
+    def _read_sign(self, label: str) -> int:
+        return 1 if self._read_catalog(label).higher_is_better(self._choose_metric(label)) else -1
+
+    def _has_learned(self, label: str, point: Point) -> bool:
+        """Return False if a point's runs are known to gain no more than noise over their untrained models."""
+        trials = self._group_trials(label)[point]
         metric = self._choose_metric(label)
         scale = self._read_scale(label)
         if isnan(scale.untrained) or not all(trial.has_finished for trial in trials):
             return True
-        sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
-        scale = replace(scale, untrained=sign * fmean(trial.read_curve(metric).get(0, nan) for trial in trials))
+        sign = self._read_sign(label)
+        before = sign * np.array([trial.read_curve(metric).get(0, nan) for trial in trials])
+        after = sign * np.array(self._score_trials(label)[point])
+        if len(trials) > 1 and np.mean(after - before) <= np.std(after - before, ddof=1) / sqrt(len(trials)):
+            return False
         # A model that predicts one class beats a random one by a few points. A loss may have a high floor instead.
-        margin = CHANCE if scale.perfect == 1 else 0.0
-        return not scale.measure_progress(sign * fmean(self._read_values(trials, metric))) <= margin
+        least = CHANCE if scale.perfect == 1 else LEAST_GAIN
+        return not replace(scale, untrained=float(before.mean())).measure_progress(float(after.mean())) <= least
 
     def _read_scores(self, label: str) -> dict[Point, list[float]]:
         """Return the scores as the search sees them: higher is better, and the seeds of one trial are averaged."""
-        metric = self._choose_metric(label)
-        sign = 1 if self._read_catalog(label).higher_is_better(metric) else -1
+        sign = self._read_sign(label)
         width = self.grid.request.num_seeds
         scores = {}
-        for point, trials in self._group_trials(label).items():
-            values = self._read_values(trials, metric)
+        for point, values in self._score_trials(label).items():
             scores[point] = [sign * sum(values[k : k + width]) / width for k in range(0, len(values), width)]
         return scores
 
@@ -212,9 +228,9 @@ class TuningProgress:
             groups = self._group_trials(label)
             if label in self.unfinished or not groups:
                 continue
-            for point, trials in groups.items():
+            for point, values in self._score_trials(label).items():
+                trials = groups[point]
                 runs = tuple(str(trial.outcome.summary.get("run", "")) for trial in trials)
-                values = self._read_values(trials, metrics[label])
                 failure = next((trial.outcome.error for trial in trials if trial.outcome.status == "failed"), "")
                 undefined = any(is_undefined(metrics[label], trial.outcome.summary) for trial in trials)
                 tried.append(TuningCandidateResult(label, search.name_values(point), values, runs, failure, undefined))
@@ -223,7 +239,7 @@ class TuningProgress:
             open_keys[label] = tuple(search.keys[k] for k in conclusion.open_axes)
             edge_keys[label] = tuple(search.keys[k] for k in conclusion.edge_axes)
             margins[label] = None
-            if not self._has_learned(label, groups[conclusion.choice]):
+            if not self._has_learned(label, conclusion.choice):
                 verdicts[label] = NOT_LEARNED
                 continue
             if conclusion.untried:

@@ -1,6 +1,6 @@
 """The climb of `tune.until`, `budget: auto` and `tune.momentum`: it spends its runs on closing the tuning margin.
 
-It walks, tries the leader's neighbors and measures the noise as `climb.py` does. It then ends if the margin is at most
+It walks, tries the leader's neighbors and measures the noise as its `climb` does. It then ends if the margin is at most
 `until`. Otherwise it trains the points that add most to the margin, whether they are new or need a further seed.
 
 Two rules keep the margin from staying open for ever:
@@ -13,15 +13,16 @@ Two rules keep the margin from staying open for ever:
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from math import isfinite, isnan
 from operator import itemgetter
 from typing import Literal
 
-from fedsim.analysis.results.tuning_margin import Fit, estimate_margin, fit_scores, split_margin
+from fedsim.analysis.results.tuning_margin import Fit, fit_scores, split_margin
 from fedsim.analysis.tuning import AT_CAP, CLOSED, NOISY, PLATEAU
-from fedsim.study.tuning.searches.climb import BATCH, MAX_SEEDS, Climb, list_first_stages, list_rivals, rank_means
-from fedsim.study.tuning.searches.search import Conclusion
+from fedsim.study.tuning.searches.climb import BATCH, MAX_SEEDS, Climb, list_promising, list_rivals, rank_means
+from fedsim.study.tuning.searches.search import Conclusion, Search
 from fedsim.study.tuning.searches.space import FINE, Point, Scale, Scores, Space, take_new
 
 POINT = 0.01
@@ -32,18 +33,23 @@ CLIFF = 1.5
 
 
 @dataclass(frozen=True)
-class Closing(Climb):
+class Closing(Search):
     """The climb that ends at the margin `until`. `auto` stands for a small gain, and None for no margin."""
 
     until: float | Literal["auto"] | None = "auto"
+    climb: Climb = field(default_factory=Climb, compare=False)
+    late_evaluations = Climb.late_evaluations
 
     @property
     def name(self) -> str:
-        return "climb"
+        return self.climb.name
+
+    def score(self, late: Sequence[float], scale: Scale) -> float:
+        return self.climb.score(late, scale)
 
     def propose(self, space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
         if not scores:
-            return super().propose(space, scores, budget, scale)
+            return self.climb.propose(space, scores, budget, scale)
         left = budget - sum(map(len, scores.values()))
         return self._continue(space, scores, scale)[:left]
 
@@ -52,8 +58,10 @@ class Closing(Climb):
         fit = fit_scores(scores)
         leader = rank_means(scores, fit)[0]
         small = measure_small_gain(scale, fit)
-        space = _stop_idle_halving(space, scores, fit, small)
-        if points := list_first_stages(space, scores, fit, scale, BATCH):
+        if points := take_new(space, scores, self.climb.walk(space, scores, scale), BATCH):
+            return points
+        space = self.climb.shape(_stop_idle_halving(space, scores, fit, small), scores, scale)
+        if points := take_new(space, scores, list_promising(space, scores, fit), BATCH):
             return points
         if points := _try_without_momentum(space, scores, leader):
             return points
@@ -62,9 +70,11 @@ class Closing(Climb):
         # One lucky seed must not end the search.
         if len(scores[leader]) == 1:
             return [leader]
+        if points := self.climb.list_further(space, scores, fit, scale):
+            return points
         shares = split_margin(scores, leader, space.list_near, scale.perfect, CLIFF * small)
         if shares is None:
-            return super().propose(space, scores, MAX_SEEDS * (len(scores) + 1), scale)
+            return self.climb.propose(space, scores, MAX_SEEDS * (len(scores) + 1), scale)
         if self._is_closed(sum(shares.values()), small):
             return []
         ranked = sorted((point for point in shares if shares[point] > 0), key=shares.__getitem__, reverse=True)
@@ -82,7 +92,7 @@ class Closing(Climb):
     def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
         fit = fit_scores(scores)
         small = measure_small_gain(scale, fit)
-        conclusion = super().conclude(_stop_idle_halving(space, scores, fit, small), scores, scale)
+        conclusion = self.climb.conclude(_stop_idle_halving(space, scores, fit, small), scores, scale)
         margin = self.measure_margin(space, scores, conclusion.choice, scale)
         # Only the cap keeps a single point from having a margin.
         could_close = margin is not None or len(scores) == 1
@@ -100,7 +110,7 @@ class Closing(Climb):
         fit = fit_scores(scores)
         small = measure_small_gain(scale, fit)
         space = _stop_idle_halving(space, scores, fit, small)
-        return estimate_margin(scores, choice, space.list_near, scale.perfect, CLIFF * small)
+        return self.climb.measure_margin(space, scores, choice, scale, CLIFF * small)
 
 
 def measure_small_gain(scale: Scale, fit: Fit[Point]) -> float:

@@ -8,12 +8,14 @@ from importlib import import_module
 from math import isfinite
 from typing import Protocol
 
+import numpy as np
+
 from fedsim.analysis.results.tuning_margin import estimate_margin
 from fedsim.study.tuning.searches.marks import find_edge_axes, find_open_axes, find_untried_steps
 from fedsim.study.tuning.searches.space import Point, Scale, Scores, Space, rank_points
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions
 
-DEFAULT = "climb"
+DEFAULT = "careful"
 GRID = "grid"
 
 
@@ -39,6 +41,10 @@ class Search(Protocol):
     def name(self) -> str:
         """The name in scenarios and in the records of cards."""
         return type(self).__name__.lower()
+
+    def score(self, late: Sequence[float], scale: Scale) -> float:
+        """Return a run's score, given its late evaluations."""
+        return float(np.mean(late))
 
     def propose(self, space: Space, scores: Scores, budget: int, scale: Scale) -> list[Point]:
         """Return the points to train next, each on the first seed that it has not had. None are left at the end."""

@@ -40,6 +40,8 @@ class Axis:
     high: float = inf
     includes_low: bool = True
     includes_high: bool = True
+    step: float = FINE
+    """The factor of a fine step."""
 
     def scale(self, value: float, factor: float) -> float:
         """Multiply a value, but stay in the range. An open end is approached by the same factor.
@@ -49,6 +51,8 @@ class Axis:
         """
         if self.kind == "momentum":
             return self._scale_horizon(value, factor)
+        if self.step != FINE:
+            return float(f"{value * self.step ** log2(factor):.12g}")
         if value == 0 and factor > 1:
             moved = min((start for start in self.starts if start > 0), default=min(self.high, 1)) / factor
         else:
@@ -86,6 +90,8 @@ class Space:
 
     axes: Sequence[Axis]
     is_valid: Callable[[Point], bool] = lambda _: True
+    is_adaptive: bool = False
+    """Whether the server's optimizer divides out the size of the update."""
 
     @property
     def grid(self) -> list[Point]:
