@@ -13,7 +13,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.results.digits import choose_digits
-from fedsim.analysis.results.methods import Preparation, TuningMargin
+from fedsim.analysis.results.methods import COLLAPSED, Preparation, TuningMargin
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.views.chart import TileMap
 from fedsim.analysis.views.search_map import chart_trials
@@ -223,7 +223,7 @@ class GridSearchResults:
         return self.find_open_keys(label) if self.edge_keys is None else self.edge_keys[label]
 
     def get_verdict(self, label: str) -> str:
-        """Return "bracketed", "budget spent", "did not learn" or "all diverged" for a tuned method."""
+        """Return "bracketed", "budget spent", "did not learn", "collapsed" or "all diverged" for a tuned method."""
         if not self.best_settings_by_method[label].has_score:
             return ALL_DIVERGED
         if label in self.verdicts:
@@ -413,20 +413,32 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
         return Preparation(knows)
     tuning = tuning.of_method(label)
     verdict = describe_verdict(tuning, label)
-    if verdict not in (ALL_DIVERGED, NOT_LEARNED, UNDEFINED) and (edges := tuning._find_edge_keys(label)):
+    if verdict not in (ALL_DIVERGED, COLLAPSED, NOT_LEARNED, UNDEFINED) and (edges := tuning._find_edge_keys(label)):
         verdict += f", at the edge of {', '.join(edges)}"
-    if label in tuning.untried:
+    if label in tuning.untried and verdict != COLLAPSED:
         verdict += ", with untried values"
     trials = tuple(_describe_trial(point, tuning._define(label)) for point in tuning.rank_trials(label))
+    if verdict == COLLAPSED:
+        trials[0]["smaller"] = _suggest_smaller_rate(tuning, label)
     caveats = [*tuning.caveats, *_describe_failures(tuning.failures)]
     if ending := _get_ending(tuning, label):
         trials[0]["ending"] = ending
         # Without this note, FedAvg with momentum would pass for FedAvg.
         if tuning.choices[label].get(MOMENTUM):
             caveats.append("the tuned settings include server momentum")
-    if ending in _OPEN_ENDINGS:
+    if ending in _OPEN_ENDINGS and verdict != COLLAPSED:
         caveats.append(_OPEN_ENDINGS[ending])
     return Preparation(knows, tuning.selection_metric_text, verdict, trials, tuple(caveats))
+
+
+def _suggest_smaller_rate(tuning: GridSearchResults, label: str) -> str:
+    """Return half of one of the chosen rates: that whose trial ranks best, or else the first."""
+    choice, *others = (trial.values for trial in tuning.rank_trials(label))
+    halves = [{key: choice[key] / 2} for key in _RATE_NAMES if key in choice]
+    if not halves:
+        return "a smaller client.lr"
+    tried = (half for values in others for half in halves if values == {**choice, **half})
+    return format_settings(next(tried, halves[0]))
 
 
 def _describe_failures(points: Sequence[TuningCandidateResult]) -> Iterator[str]:

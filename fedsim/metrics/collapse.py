@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import isfinite
+from math import isfinite, nan
 from statistics import median
+from typing import NamedTuple
 
 from fedsim.metrics.catalog import MetricCatalog
 
@@ -12,18 +13,24 @@ CLEAR_GAP = 0.1
 """Ten points of a fraction such as an accuracy, or a tenth of another metric's size. Less may be noise."""
 
 
-def describe_collapsed_seeds(
-    metric: str, ends: Mapping[int, tuple[float, float]], catalog: MetricCatalog | None = None
-) -> str:
-    """Name the collapsed seeds, given each seed's value before and after training. Return "" if there are none.
+class Ends(NamedTuple):
+    """A run's value before and after training, and its best value at any time."""
 
-    >>> describe_collapsed_seeds("test_accuracy", {0: (0.1, 0.9), 1: (0.1, 0.32), 2: (0.1, 0.86)})
+    before: float
+    after: float
+    best: float = nan
+
+
+def describe_collapsed_seeds(metric: str, ends: Mapping[int, Ends], catalog: MetricCatalog | None = None) -> str:
+    """Name the collapsed seeds. Return "" if there are none.
+
+    >>> describe_collapsed_seeds("test_accuracy", {0: Ends(0.1, 0.9), 1: Ends(0.1, 0.32), 2: Ends(0.1, 0.86)})
     'collapsed on seed 1 (0.32, against a median of 0.88 on the others); the mean includes it'
     """
-    final = {seed: after for seed, (_, after) in sorted(ends.items()) if isfinite(after)}
-    collapsed = _find_collapsed(metric, {seed: ends[seed] for seed in final}, catalog or MetricCatalog())
+    collapsed = find_collapsed_seeds(metric, ends, catalog or MetricCatalog())
     if not collapsed:
         return ""
+    final = {seed: run.after for seed, run in ends.items() if isfinite(run.after)}
     values = ", ".join(f"{final[seed]:.3g}" for seed in collapsed)
     others = median(value for seed, value in final.items() if seed not in collapsed)
     noun, pronoun = ("seed", "it") if len(collapsed) == 1 else ("seeds", "them")
@@ -33,11 +40,11 @@ def describe_collapsed_seeds(
     )
 
 
-def _find_collapsed(metric: str, ends: Mapping[int, tuple[float, float]], catalog: MetricCatalog) -> list[int]:
-    """Return the seeds that get less than halfway from the untrained model to the better half of the seeds."""
+def find_collapsed_seeds(metric: str, ends: Mapping[int, Ends], catalog: MetricCatalog) -> list[int]:
+    """Return the seeds that end clearly below the better half, and either fell back or got less than halfway there."""
     sign = 1 if catalog.higher_is_better(metric) else -1
-    initial = {seed: sign * before for seed, (before, _) in ends.items() if isfinite(before)}
-    final = {seed: sign * after for seed, (_, after) in ends.items()}
+    final = {seed: sign * run.after for seed, run in sorted(ends.items()) if isfinite(run.after)}
+    initial = {seed: sign * ends[seed].before for seed in final if isfinite(ends[seed].before)}
     if not initial:
         return []
     start = median(initial.values())
@@ -52,6 +59,7 @@ def _find_collapsed(metric: str, ends: Mapping[int, tuple[float, float]], catalo
     for seed, value in final.items():
         # Neither a lucky nor an unlucky initial model counts against its seed.
         halfway = (min(start, initial.get(seed, start)) + good) / 2
-        if value < halfway and least_gap < good - value <= most_gap:
+        has_fallen = sign * ends[seed].best - value > least_gap
+        if (value < halfway or has_fallen) and least_gap < good - value <= most_gap:
             collapsed.append(seed)
     return collapsed

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from fedsim.analysis.cards.claims import check_paper_claim, check_rounds_to_target_claim
+from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.paired_statistics import RoundsToTarget
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim
 
@@ -50,9 +51,9 @@ def test_one_seed_leaves_a_claim_undecided() -> None:
     assert unmeasured.note not in ("", result.note)
 
 
-def test_failed_seed_is_excluded_from_both_sides() -> None:
+def test_a_lost_seed_leaves_a_claim_undecided() -> None:
     result = check_paper_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
-    assert (result.verdict, result.difference.count, result.note.startswith("1 seed ")) == ("holds", 3, True)
+    assert (result.verdict, result.difference.count, "seed" in result.note) == ("undecided", 3, True)
 
 
 def test_rounds_to_target_are_paired_if_all_runs_reach_it() -> None:
@@ -98,3 +99,17 @@ def test_runs_that_miss_the_target_use_the_log_rank_test() -> None:
 )
 def test_invalid_claim_is_rejected_at_its_key(given: dict[str, Any], key: str) -> None:
     assert [found for found, _ in claim(**given).find_problems()] == [key]
+
+
+@pytest.mark.parametrize("shift", [-0.1, 0.0, 0.01, 0.1])
+@pytest.mark.parametrize("noise", [[0.0] * 3, [0.01, 0.0, -0.01], [0.01, 0.0, float("nan")]])
+def test_a_claim_has_the_verdict_of_a_table(shift, noise):
+    values = [base + shift + own for base, own in zip(BASE, noise, strict=True)]
+    paired = Paired({"a": dict(enumerate(values)), "b": dict(enumerate(BASE))}, "b", better="higher")
+    verdict = {"better": "holds", "worse": "fails", "undecided": "undecided"}[paired.decisions["a"].outcome]
+    assert check_paper_claim(claim(above="b"), values, BASE).verdict == verdict
+
+
+def test_a_value_that_is_the_same_on_all_seeds_is_exact_against_a_number():
+    assert check_paper_claim(claim(below=0.5), [0.1] * 3).verdict == "holds"
+    assert check_paper_claim(claim(within=0.1, by=0), [0.1] * 3).verdict == "holds"

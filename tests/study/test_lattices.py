@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.lattice import train_lattice
 from benchmarks.tuning import COMMON, SCENARIOS, train
-from fedsim.metrics.collapse import describe_collapsed_seeds
+from fedsim.metrics.collapse import Ends, describe_collapsed_seeds
 from fedsim.scenario import from_dict
 
 
@@ -34,7 +34,7 @@ from fedsim.scenario import from_dict
     ],
 )
 def test_collapsed_seeds_are_named(metric, before, after, named):
-    text = describe_collapsed_seeds(metric, dict(enumerate(np.broadcast(before, after))))
+    text = describe_collapsed_seeds(metric, {seed: Ends(*run) for seed, run in enumerate(np.broadcast(before, after))})
     assert named in text if named else not text
 
 

@@ -34,6 +34,18 @@ def test_a_method_is_unbeaten_unless_it_trails_by_more_than_its_margin():
     assert find_unbeaten(values, margins={"b": 0.1}) == {"a", "b", "c"}
     assert find_unbeaten(values, margins={"a": 0.1}) == {"a", "c"}
     assert find_unbeaten(values | {"a": [0.70, 0.72, float("nan")]}) == {"b", "c"}
+    assert find_unbeaten(values, collapsed={"b": "client.lr=0.1"}) == {"a", "b", "c"}
+
+
+def test_the_winner_is_bold_and_any_lost_seed_of_a_rival_blocks_it():
+    def pair(**others):
+        values = {"a": [0.90, 0.921, 0.939], "b": [0.60, 0.62, 0.64, 0.66]} | others
+        return Paired({label: dict(enumerate(own)) for label, own in values.items()}, "a", better="higher")
+
+    assert (pair().find_winner(), pair().find_unbeaten()) == ("a", {"a"})
+    nan = float("nan")
+    for lost in ([0.1, 0.11, nan], [nan] * 3):
+        assert (pair(c=lost).find_winner(), pair(c=lost).find_unbeaten()) == (None, {"a"})
 
 
 @pytest.fixture(scope="module")

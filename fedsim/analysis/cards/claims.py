@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
-from math import isfinite
+from math import inf, isfinite, nextafter
 from typing import Any, Literal
 
-from fedsim.analysis.results.decisions import decide
+from fedsim.analysis.results.decisions import OBSTACLES, Decision, Limit, decide
 from fedsim.analysis.results.paired_statistics import (
     ADVICE,
     CONFIDENCE_LEVEL,
@@ -58,11 +58,15 @@ class PaperClaimResult:
 
 
 def check_paper_claim(
-    claim: Claim, values: Sequence[float], other_values: Sequence[float] | None = None, level: float = CONFIDENCE_LEVEL
+    claim: Claim,
+    values: Sequence[float],
+    other_values: Sequence[float] | None = None,
+    level: float = CONFIDENCE_LEVEL,
+    obstacles: Collection[Limit] = (),
 ) -> PaperClaimResult:
     """Test a claim that a method's `values`, one per seed, are above, below or near another's or a number.
 
-    It holds or fails if the whole interval of the mean difference lies on one side. Non-finite values are ignored.
+    It holds or fails if `decide` puts the mean difference on one side. A value that is not finite is a lost seed.
 
     >>> claim = Claim(says="a is better", of="a", above="b")
     >>> [check_paper_claim(claim, values, [0.5, 0.6]).verdict for values in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
@@ -72,7 +76,7 @@ def check_paper_claim(
     reference = (
         [float(other)] * len(values) if not isinstance(other, str) else [claim.times * b for b in other_values or ()]
     )
-    return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference, level), len(values))
+    return _decide_verdict_on_paper_claim(claim, paired_difference(values, reference, level), len(values), obstacles)
 
 
 def apply_margins(result: PaperClaimResult, own: float, other: float, better: str | None) -> PaperClaimResult:
@@ -80,36 +84,51 @@ def apply_margins(result: PaperClaimResult, own: float, other: float, better: st
     claim = result.claim
     if claim.comparison_kind == "within" or result.verdict == "undecided" or better is None or not (own or other):
         return result
-    bound = claim.by if claim.comparison_kind == "above" else -claim.by
-    found = result.difference
-    # A card's protocol accepts a difference that is the same in all seeds, which has no p-value.
-    excess = PairedDifference(found.mean - bound, found.low - bound, found.high - bound, found.count, 0.0)
-    if decide(excess, better, own, claim.times * other).is_decided:
+    decision = decide(_subtract_bound(result.difference, _get_bound(claim)), better, own, claim.times * other)
+    if decision.is_decided:
         return result
-    note = f"it {result.verdict} at these settings, but only within a tuning margin; {ADVICE}"
+    reason = OBSTACLES["collapsed"] if decision.obstacles else f"only within a tuning margin; {ADVICE}"
+    note = f"it {result.verdict} at these settings, but {reason}"
     return replace(result, verdict="undecided", note="; ".join(filter(None, (result.note, note))))
 
 
-def _decide_verdict_on_paper_claim(claim: Claim, difference: PairedDifference, seeds: int) -> PaperClaimResult:
-    low = difference.low
-    high = difference.high
-    if difference.count < 2:
-        reason = "nothing was measured" if difference.count == 0 else "an interval needs at least two seeds"
-        return PaperClaimResult(claim, "undecided", difference, reason)
+def _get_bound(claim: Claim) -> float:
+    return claim.by if claim.comparison_kind == "above" else -claim.by
+
+
+def _subtract_bound(found: PairedDifference, bound: float) -> PairedDifference:
+    return replace(found, mean=found.mean - bound, low=found.low - bound, high=found.high - bound)
+
+
+def _decide_verdict_on_paper_claim(
+    claim: Claim, difference: PairedDifference, seeds: int, obstacles: Collection[Limit] = ()
+) -> PaperClaimResult:
+    if difference.count == 0:
+        return PaperClaimResult(claim, "undecided", difference, "nothing was measured")
+    limits: list[Limit] = [*obstacles]
+    if difference.count < seeds:
+        limits.append("lost seed")
+    # A value that is the same on all seeds has no p-value, but it is exact against a number.
+    tested = difference if isinstance(claim.comparison_baseline, str) else replace(difference, p_value=0.0)
+
+    def decide_side(side: Literal["higher", "lower"], bound: float) -> Decision:
+        return decide(_subtract_bound(tested, bound), side, obstacles=limits)
+
     if claim.comparison_kind == "within":
-        holds = -claim.by <= low and high <= claim.by
-        fails = low > claim.by or high < -claim.by
-    elif claim.comparison_kind == "above":
-        holds = low > claim.by
-        fails = high <= claim.by
+        # The tolerance includes its ends.
+        tolerance = nextafter(claim.by, inf)
+        decisions = [decide_side("higher", -tolerance), decide_side("lower", tolerance)]
     else:
-        holds = high < -claim.by
-        fails = low >= -claim.by
-    excluded = seeds - difference.count
-    note = f"{excluded} {pluralize('seed', excluded)} without a value excluded" if excluded else ""
-    if holds:
-        return PaperClaimResult(claim, "holds", difference, note)
-    return PaperClaimResult(claim, "fails" if fails else "undecided", difference, note)
+        decisions = [decide_side("higher" if claim.comparison_kind == "above" else "lower", _get_bound(claim))]
+    outcomes = {decision.outcome for decision in decisions}
+    if outcomes == {"better"}:
+        return PaperClaimResult(claim, "holds", difference)
+    if "worse" in outcomes:
+        return PaperClaimResult(claim, "fails", difference)
+    reasons = [OBSTACLES[limit] for limit in decisions[0].obstacles]
+    if tested.has_no_spread:
+        reasons.append("the difference is the same on all seeds, so it cannot be tested")
+    return PaperClaimResult(claim, "undecided", difference, "; ".join(reasons))
 
 
 def check_rounds_to_target_claim(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
+from itertools import chain
 from math import isfinite
 from pathlib import Path
 from typing import Any
@@ -36,8 +37,6 @@ from fedsim.analysis.views.chart import AxisOptions, Chart, MetricSubplot
 from fedsim.analysis.views.comparison import list_measured_tables
 from fedsim.analysis.views.table import Table, format_mean_with_interval
 from fedsim.analysis.views.tuning import build_choices_table
-from fedsim.metrics.doubts import get_probed_rule
-from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.registry import get_display_name
 from fedsim.scenario.card import Card, PublishedResult
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, describe_metric_and_round
@@ -307,17 +306,21 @@ def _check_claim(claim: Claim, comparison: Comparison) -> PaperClaimResult:
         if other is None:
             return check_claim_against_round_count(claim, rounds, level)
         return check_rounds_to_target_claim(claim, rounds, read_rounds_to_target(comparison, other, claim.of), level)
-    other_values = None if other is None else read_values(comparison, claim.metric, other, claim.at)
-    result = check_paper_claim(claim, read_values(comparison, claim.metric, claim.of, claim.at), other_values, level)
-    if claim.metric == SAMPLING_VARIANCE or get_probed_rule(claim.metric):
-        results = comparison._results
-        runs = (run for label in filter(None, (claim.of, other)) for run in results.groups[label])
-        if doubt := results.runs.list_marks(claim.metric, runs).get("unreliable"):
-            return PaperClaimResult(claim, "undecided", result.difference, f"unreliable: {doubt}")
+    labels = [claim.of] if other is None else [claim.of, other]
+    paired = pair_values(comparison, claim.metric, claim.at)
+    seeds = [seed for seed in comparison.seeds if all(seed in paired.values[label] for label in labels)]
+    values, *others = ([paired.values[label][seed] for seed in seeds] for label in labels)
+    # What is wrong with the runs of a third method is no obstacle to this claim.
+    results = comparison._results
+    own = replace(results, groups={label: results.groups[label] for label in labels})
+    obstacles = own.pair(claim.metric, {}, paired.better, is_final=claim.at is None).obstacles
+    result = check_paper_claim(claim, values, next(iter(others), None), level, obstacles)
+    if "unreliable" in obstacles:
+        doubt = results.runs.list_marks(claim.metric, chain(*own.groups.values())).get("unreliable")
+        return replace(result, note=f"unreliable: {doubt}") if doubt else result
     if other is None:
         return result
-    paired = pair_values(comparison, claim.metric, claim.at)
-    return apply_margins(result, paired.margins.get(claim.of, 0), paired.margins.get(other, 0), paired.better)
+    return apply_margins(result, paired.get_margin(claim.of) or 0, paired.get_margin(other) or 0, paired.better)
 
 
 def _measure_published_value(number: PublishedResult, comparison: Comparison, *, quick: bool) -> dict[str, Any]:

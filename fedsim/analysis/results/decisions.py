@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from math import isfinite, nan
+from math import inf, isfinite, nan
 from typing import Any, Literal
 
 from fedsim.analysis.results.paired_statistics import (
@@ -25,12 +25,13 @@ from fedsim.analysis.results.paired_statistics import (
 )
 
 Outcome = Literal["better", "worse", "different", "within margin", "undecided"]
-Limit = Literal["no margin", "lost seed", "too few seeds", "unreliable", "not ranked", "stopped at target"]
+Limit = Literal["no margin", "lost seed", "collapsed", "too few seeds", "unreliable", "not ranked", "stopped at target"]
 OBSTACLES: dict[Limit, str] = {
     "unreliable": "the values are unreliable",
     "not ranked": "the metric is not ranked here",
     "stopped at target": "the runs stop at the target",
     "lost seed": "a seed has no result",
+    "collapsed": "the tuned settings of the trailing method collapsed on a seed",
     "too few seeds": "there is only one seed",
 }
 RELATIONS = {"better": "better than", "worse": "worse than", "different": "different from"}
@@ -77,6 +78,8 @@ def decide(
 ) -> Decision:
     """Decide a method's difference to a rival. The whole interval must lie beyond the loser's tuning margin.
 
+    A method whose tuned settings have collapsed has the margin `inf`, and cannot be called beaten.
+
     >>> lead = PairedDifference(0.03, 0.01, 0.05, 10, 0.01)
     >>> [decide(lead, "higher", *margins).outcome for margins in ((0.02, 0.0), (0.0, 0.02))]
     ['better', 'within margin']
@@ -84,8 +87,11 @@ def decide(
     limits = {*obstacles}
     if difference.count < 2 and not limits:
         limits.add("too few seeds")
-    interval = allow_for_tuning(difference, own_margin or 0.0, rival_margin or 0.0, better)
     is_ahead = (difference.mean > 0) == (better == "higher")
+    if better is not None and not limits and (rival_margin if is_ahead else own_margin) == inf:
+        limits.add("collapsed")
+    own, rival = (0.0 if margin is None or margin == inf else margin for margin in (own_margin, rival_margin))
+    interval = allow_for_tuning(difference, own, rival, better)
     outcome: Outcome
     if limits or not difference.sign_if_significant:
         outcome = "undecided"
@@ -116,6 +122,7 @@ class Paired:
     level : the confidence of `differences`. That of a decision follows from the `family`.
     family : the number of comparisons that hold together. The default is one for each rival.
     margins : the tuning margins that apply to these numbers, in the direction of `better`.
+    collapsed : by label, a smaller rate for each method whose tuned settings collapsed or diverged on a seed.
     lost : the labels that have a run without a number. A number that is not finite also counts.
     obstacles : what leaves every pair undecided.
     reached : the rounds to a target, if the numbers are those. Differences then allow for gaps between evaluations.
@@ -131,6 +138,7 @@ class Paired:
     family: int = 0
     better: str | None = None
     margins: Mapping[str, float] = field(default_factory=dict)
+    collapsed: Mapping[str, str] = field(default_factory=dict)
     lost: Collection[str] = ()
     obstacles: Collection[Limit] = ()
     reached: Mapping[str, Mapping[int, RoundsToTarget]] | None = None
@@ -160,29 +168,35 @@ class Paired:
     def has_lost(self, label: str) -> bool:
         return label in self.lost or not all(map(isfinite, self.values[label].values()))
 
+    def get_margin(self, label: str) -> float | None:
+        """Return a method's margin as `decide` takes it."""
+        return inf if label in self.collapsed else self.margins.get(label)
+
     def judge(self, label: str, rival: str) -> Decision:
         """Decide any pair. The seeds that remain after a failure are no fair sample."""
         obstacles = [*self.obstacles]
         if self.has_lost(label) or self.has_lost(rival):
             obstacles.append("lost seed")
         difference = self._subtract(label, rival, self.simultaneous_level)
-        return decide(difference, self.better, self.margins.get(label), self.margins.get(rival), obstacles)
+        return decide(difference, self.better, self.get_margin(label), self.get_margin(rival), obstacles)
 
     def find_winner(self, without: Collection[str] = ()) -> str | None:
-        """Return the label that beats each rival that has a value, if there is one."""
-        labels = [label for label, mean in self.intervals.items() if mean.count and label not in without]
+        """Return the label that beats each rival, if there is one."""
+        labels = [label for label in self.values if label not in without]
         for label in labels:
             if {self.judge(label, rival).outcome for rival in labels if rival != label} == {"better"}:
                 return label
         return None
 
     def find_unbeaten(self) -> set[str]:
-        """Return the labels that have all seeds and that no other beats, or none if nothing can be decided."""
-        num_seeds = max(map(len, self.values.values()))
-        if self.better is None or self.obstacles or num_seeds < 2 or len(self.values) < 2:
-            return set()
-        whole = (label for label, seeds in self.values.items() if len(seeds) == num_seeds and not self.has_lost(label))
-        return {label for label in whole if all(self.judge(label, rival).outcome != "worse" for rival in self.values)}
+        """Return the labels that could be judged against some rival, and that no rival beats."""
+        unbeaten = set()
+        for label in self.values if self.better is not None else ():
+            decisions = [self.judge(label, rival) for rival in self.values if rival != label]
+            is_judged = any({*decision.obstacles} <= {"collapsed"} for decision in decisions)
+            if is_judged and all(decision.outcome != "worse" for decision in decisions):
+                unbeaten.add(label)
+        return unbeaten
 
     def _subtract(self, label: str, rival: str, level: float) -> PairedDifference:
         seeds = [seed for seed in self.values[label] if seed in self.values[rival]]

@@ -20,7 +20,7 @@ from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.limits import list_limits
-from fedsim.analysis.results.methods import Method, Preparation
+from fedsim.analysis.results.methods import COLLAPSED, Method, Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
@@ -29,7 +29,7 @@ from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
 from fedsim.graphs.graph import MAX_ISOLATED_FRACTION
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.class_scores import list_never_predicted, name_classes
-from fedsim.metrics.collapse import describe_collapsed_seeds
+from fedsim.metrics.collapse import Ends, describe_collapsed_seeds
 from fedsim.metrics.doubts import WARM_START, get_probed_rule, get_subject, is_held_out_score
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.limits import ISOLATION, SHORTFALLS, read_limits
@@ -103,16 +103,25 @@ def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
             yield "the variance is 0 only because the clients share no parameters"
 
 
+def read_ends(results: Results, label: str, metric: str) -> dict[int, Ends]:
+    """Return a method's values by seed. The best one averages as many evaluations as the final one."""
+    final = results.read_values(metric, label)
+    pick = np.max if results.runs.catalog.higher_is_better(metric) else np.min
+    ends = {}
+    for seed, (rounds, values) in results.read_curves(metric, label).items():
+        count = min(results.last, len(values))
+        best = pick(np.convolve(values, np.ones(count) / count, "valid"))
+        ends[seed] = Ends(values[0] if rounds[0] == 0 else nan, final[seed], float(best))
+    return ends
+
+
 def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:
     # The consensus distance does not measure learning: from a common initial model, training only raises it.
-    if metric in {*MAIN_METRICS} - {"consensus_distance"} or (
-        re.fullmatch("test_.*|personal_.*_mean", metric) and results.runs.catalog.define(metric).better
-    ):
-        curves = results.read_curves(metric, label)
-        final = results.read_values(metric, label)
-        ends = {seed: (values[0] if rounds[0] == 0 else nan, final[seed]) for seed, (rounds, values) in curves.items()}
-        if text := describe_collapsed_seeds(metric, ends, results.runs.catalog):
-            yield f"{results.get_title(metric)} {text}"
+    is_score = re.fullmatch("test_.*|personal_.*_mean", metric) and results.runs.catalog.define(metric).better
+    if not (is_score or metric in {*MAIN_METRICS} - {"consensus_distance"}):
+        return
+    if text := describe_collapsed_seeds(metric, read_ends(results, label, metric), results.runs.catalog):
+        yield f"{results.get_title(metric)} {text}"
 
 
 def _never_predicted(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -353,7 +362,7 @@ def describe_margin(
             text = f"{100 * margin.value:.1f} points"
         return text if {*metrics} <= {margin.metric} else f"{text} ({catalog.get_title(margin.metric)})"
     preparation = method.preparation or Preparation()
-    if not preparation.trials or preparation.verdict in (ALL_DIVERGED, NOT_LEARNED, UNDEFINED):
+    if not preparation.trials or preparation.verdict in (ALL_DIVERGED, COLLAPSED, NOT_LEARNED, UNDEFINED):
         return preparation.verdict
     return UNKNOWN
 

@@ -18,6 +18,8 @@ from fedsim.scenario import slugify
 NUM_COLORS = 8
 _SALT = 489191
 """With this salt, the methods that are compared most often prefer different styles."""
+COLLAPSED = "collapsed"
+"""The verdict on a tuning whose choice collapsed or diverged on a compared seed."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,13 @@ class Method:
     preparation: Preparation | None = None
     conditions: str = ""
     margin: TuningMargin | None = None
+
+    @property
+    def smaller_rate(self) -> str | None:
+        """The rate to try instead, as in "client.lr=0.1", if its tuned settings have collapsed."""
+        if self.preparation is None or self.preparation.verdict != COLLAPSED:
+            return None
+        return str(self.preparation.trials[0].get("smaller", ""))
 
     @property
     def title(self) -> str:

@@ -36,6 +36,7 @@ from fedsim.scenario.scenario import Setting
 from fedsim.store.missing_rounds import update_stored_plan
 from fedsim.store.service_sink import send_study_plan
 from fedsim.study.comparison.client_weights import note_equal_client_weights
+from fedsim.study.comparison.collapsed_choices import mark_collapsed_choices
 from fedsim.study.comparison.compared_methods import name_entries
 from fedsim.study.comparison.seeds import choose_seeds, warn_of_unused_seeds
 from fedsim.study.comparison.strategy_lists import (
@@ -341,12 +342,13 @@ def _run_seeds(
     outcomes = ((run.scenario, results[index].outcome) for index, run in enumerate(runs))
     note_equal_client_weights(scenario, outcomes, runner.on_progress)
     comparisons = {}
+    tunings = [part.tuning for part in parts]
     for part in parts:
         entries = tuple(results[index] for index in range(len(plan)) if plan[index][0] is part)
         name = scenario.name
         if part.setting.values:
             name = f"{name}: {part.setting.label}"
-        comparisons[part.setting.label] = Comparison(
+        comparison = Comparison(
             name,
             _locate_setting(folder, part.setting),
             {label: run.strategy for label, run in part.scenarios.items()},
@@ -362,6 +364,10 @@ def _run_seeds(
             styles,
             _requested_metric=study.metric,
         )
+        comparisons[part.setting.label] = mark_collapsed_choices(comparison)
+        part.tuning = comparisons[part.setting.label].tuning
+    if tunings != [part.tuning for part in parts]:
+        _record_plan(folder, dict(zip(folders, plan, strict=True)), study, last)
     # Only the finished runs show whether their participants differed.
     notes = [comparisons[part.setting.label].difference_notes.get(label, "") for part, label, _ in plan]
     if any(notes):
