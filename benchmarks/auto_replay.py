@@ -3,9 +3,9 @@
     python -m benchmarks.auto_replay [--save]
 
 - The lattices are those of `benchmarks.tuning_replay`, with its starts, orders of the seeds and false verdicts, and
-  those of `benchmarks.momentum_lattices`. The lattices that are held out played no part in developing the search.
-- Each search is replayed by accuracy, and by errors in 1,000 examples, which have another unit and direction. The
-  lattices with momentum are also replayed by the loss, which then judges the verdicts too.
+  those of `benchmarks.momentum_lattices`. The lattices that are held out played no part in developing `climb`.
+- The default search is replayed by accuracy, beside `climb`. The lattices of rates are also replayed by errors in 1,000
+  examples, which have another unit and direction, and those with momentum by the loss, which then judges the verdicts.
 - The *loss* is always in points of test accuracy: that of the lattice's best point, less the choice's.
 - The *gain* of momentum is the best point's accuracy, less that of the best point without momentum. A search keeps the
   share of it by which its choice beats that of `auto` without momentum.
@@ -48,14 +48,15 @@ from benchmarks.tuning_replay import (
 )
 from fedsim.analysis.tuning import AT_CAP
 from fedsim.scenario.tuning import count_allowed_runs
-from fedsim.study.tuning.searches.climb import Climb
+from fedsim.study.tuning.searches.careful import Careful
 from fedsim.study.tuning.searches.closing import Closing
 from fedsim.study.tuning.searches.search import Search
 from fedsim.study.tuning.searches.space import Axis, Point, Scale, Space
 
-METRICS = ACCURACY, ERRORS, LOSS = "accuracy", "errors", "loss"
+ACCURACY, ERRORS, LOSS = "accuracy", "errors", "loss"
 LETTER_CHANCE = 1 / 26
 ONLY_HARMS = "only harms"
+AUTO = Closing("auto", Careful())
 
 
 @dataclass(frozen=True, eq=False)
@@ -197,12 +198,9 @@ def list_rows_of_rates(parts: Sequence[str] = PARTS) -> Iterator[list[str]]:
     for part in parts:
         lattices = [one for one in load_lattices() if one.part == part]
         third = BETA if part == THREE_KEYS else None
-        budget = count_allowed_runs("auto", 3 if third else 2)
-        plain = format_figures(measure(lattices, Climb(), third), ACCURACY)
-        plain[2] = ""
-        yield [part, f"budget {budget}", *plain]
-        for metric in ACCURACY, ERRORS:
-            yield [part, f"auto, by {metric}", *format_figures(measure(lattices, Closing(), third, metric), metric)]
+        for search, metric in (AUTO, ACCURACY), (AUTO, ERRORS), (Closing(), ACCURACY):
+            figures = measure(lattices, search, third, metric)
+            yield [part, f"`{search.name}`, by {metric}", *format_figures(figures, metric)]
 
 
 def list_rows_of_momentum(tasks: Sequence[str] = (*momentum_lattices.TASKS, ONLY_HARMS)) -> Iterator[list[str]]:
@@ -210,13 +208,17 @@ def list_rows_of_momentum(tasks: Sequence[str] = (*momentum_lattices.TASKS, ONLY
         lattice = load_momentum_lattices()[task]
         gain = 100 * (find_best(lattice) - find_best(lattice, with_third_key=False))
         name = f"{task} ({gain:.1f})"
-        for metric in METRICS:
-            without = measure([lattice], Closing(), None, metric)
-            yield [name, f"no momentum, by {metric}", *format_figures(without, metric), ""]
-            for start in (0.0, 0.875) if metric == ACCURACY else (0.0,):
-                figures = measure([lattice], Closing(), Axis((start,), "momentum"), metric)
-                lead = f"{without.loss - figures.loss:+.2f}"
-                yield [name, f"from {start:g}, by {metric}", *format_figures(figures, metric), lead]
+        without = measure([lattice], AUTO)
+        yield [name, "`careful`, no momentum", *format_figures(without, ACCURACY), ""]
+        for search, start, metric in (
+            (AUTO, 0.0, ACCURACY),
+            (AUTO, 0.875, ACCURACY),
+            (AUTO, 0.0, LOSS),
+            (Closing(), 0.0, ACCURACY),
+        ):
+            figures = measure([lattice], search, Axis((start,), "momentum"), metric)
+            lead = f"{without.loss - figures.loss:+.2f}"
+            yield [name, f"`{search.name}` from {start:g}, by {metric}", *format_figures(figures, metric), lead]
 
 
 def tabulate() -> str:

@@ -17,7 +17,8 @@ The protocol was fixed before any lattice was recorded:
   A choice *fails* if it loses over three points of accuracy, or in the regression a tenth of the best point's gain.
 - The goal is that at most 3 % of the replays fail.
 
-Recording takes about five minutes.
+The search was revised once after its first replay on `HELD_OUT`, in which 7.1 % of its choices failed. That revision
+answered the lattices with momentum of `benchmarks.auto_replay`. Recording takes about five minutes.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@
 
 - The lattices are those of `benchmarks.quiet_lattices`, and three of CIFAR-10 at 8 by 8 pixels (an MLP, 200 rounds, 100
   clients with unequal probabilities). Only the part `HELD_OUT` played no part in developing the climb and the margin.
+  All of them were used to develop `careful`. They hold no curves, so its penalty for a fall plays no part here.
 - A search begins at each of the `STARTS`, and takes the 14 seeds in each of their 14 rotations. It sees the first four.
   The test accuracy on the other ten judges its choice. A run that diverged counts as 0. All searches get the
   climb's scores, although the pattern search would use the last evaluation alone.
@@ -29,7 +30,6 @@ import numpy as np
 from benchmarks import quiet_lattices
 from benchmarks.report import publish, table
 from fedsim.analysis.results.paired_statistics import allow_for_tuning, paired_difference
-from fedsim.analysis.results.tuning_margin import estimate_margin
 from fedsim.scenario.tuning import SEARCHES
 from fedsim.study.tuning.searches.search import Search, load_search
 from fedsim.study.tuning.searches.space import Axis, Point, Scale, Space
@@ -118,7 +118,7 @@ def replay(lattice: Lattice, name: str, budget: int, start: tuple[int, int], ord
     scores = run_search(search, space, budget, scale, read)
     choice = search.conclude(space, scores, scale).choice
     accuracies = np.nan_to_num(lattice.read(choice)[:, TEST])
-    margin = estimate_margin(scores, choice, space.list_near) or 0.0
+    margin = search.measure_margin(space, scores, choice, scale) or 0.0
     return Outcome(choice, margin, _find_best(lattice) - accuracies.mean(), accuracies[order[NUM_TRIAL_SEEDS:]])
 
 

@@ -44,10 +44,12 @@ CLOSED = "closed"
 AT_CAP = "cap"
 NOISY = "noise"
 PLATEAU = "plateau"
+BESIDE_CLIFF = "cliff"
 MOMENTUM = "strategy.server_optimizer.momentum"
 _OPEN_ENDINGS = {
     AT_CAP: "the cap on runs ended the tuning; a larger `tune.budget` with `tune.until` continues it",
     NOISY: "its trials are too noisy for a smaller tuning margin; raise `tune.seeds` or `validation`, not the budget",
+    BESIDE_CLIFF: "slightly larger rates collapse, and its tuning margin includes that risk",
     PLATEAU: "its tuning margin is unknown, because the trials near its choice score alike or did not finish",
 }
 _RATE_NAMES = {"client.lr": "client rate", "strategy.server_lr": "server rate"}
@@ -126,7 +128,7 @@ class GridSearchResults:
     untried : by bracketed method, the values next to its choice that the search did not try.
     margins : by method, an allowance for what more tuning could still gain, in its metric's unit. None is unknown.
     endings : by method, why a search under `until`, `auto` or `momentum` ended: its margin `closed`, it met its `cap`,
-        the `noise` keeps its margin open, or it is on a `plateau`.
+        the `noise` or a `cliff` keeps its margin open, or it is on a `plateau`.
     """
 
     metric: str

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 import fedsim
-from benchmarks.auto_replay import ACCURACY, load_momentum_lattices, replay
+from benchmarks.auto_replay import ACCURACY, AUTO, load_momentum_lattices, replay
 from benchmarks.lattice import train_trials
 from benchmarks.tuning import COMMON, SCENARIOS, train
 from benchmarks.tuning_replay import ORDERS
@@ -132,7 +132,7 @@ def test_a_real_study_makes_the_choice_of_the_replay_in_parts_and_says_how_it_en
     first_runs = {*(capped.folder / "tuning").glob("*/summary.json")}
     study = compare()
     space = Space([Axis((1.0,)), Axis((1.0,)), Axis((0.0,), "momentum")])
-    expected = replay(load_momentum_lattices()["helps"], Closing(), space, ACCURACY, ORDERS[0])
+    expected = replay(load_momentum_lattices()["helps"], AUTO, space, ACCURACY, ORDERS[0])
     client, server, momentum = study.tuning.choices["mine"].values()
     assert (client / START, server, momentum) == expected.choice
     assert momentum > 0

@@ -76,7 +76,11 @@ def test_auto_tunes_tau_unless_the_user_has_changed_it():
 
 
 def test_the_refusal_to_tune_a_flower_app_names_the_sweep():
-    app = Path(__file__).parents[2] / "examples/flower_client"
+    app = Path("app").absolute()
+    app.mkdir()
+    components = '[tool.flwr.app.components]\nserverapp = "unused:app"\nclientapp = "trial:app"\n'
+    (app / "pyproject.toml").write_text(f'[project]\nname = "trial"\nversion = "1.0.0"\n{components}')
+    (app / "trial.py").write_text("from flwr.clientapp import ClientApp\n\napp = ClientApp()\n")
     with pytest.raises(ScenarioError, match=r"client\.app.*fedsim sweep"):
         fedsim.compare(TINY | {"client": {"app": str(app)}}, "fedavg", 1, tune="auto", parallel=1, out="study")
 

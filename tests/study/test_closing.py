@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from benchmarks import auto_replay
-from benchmarks.auto_replay import ERRORS, LOSS, ONLY_HARMS, find_best, load_momentum_lattices, measure
+from benchmarks.auto_replay import AUTO, LOSS, ONLY_HARMS, find_best, load_momentum_lattices, measure
 from benchmarks.momentum_lattices import HELD_OUT
 from benchmarks.report import RESULTS
-from benchmarks.tuning_replay import BETA, ORDERS, THREE_KEYS, load_lattices, run_search
+from benchmarks.tuning_replay import BETA, THREE_KEYS, load_lattices, run_search
 from fedsim.analysis.results.tuning_margin import estimate_margin, split_margin
 from fedsim.study.tuning.searches.climb import MAX_SEEDS, Climb
 from fedsim.study.tuning.searches.closing import Closing
@@ -136,23 +136,23 @@ def test_any_scores_give_a_choice_within_the_budget(axes, scale):
 
 
 @pytest.mark.slow
-def test_with_two_keys_it_saves_runs_and_loses_little():
+def test_the_default_loses_as_little_as_the_climb_with_a_fifth_more_runs_at_most():
     lattices = [one for one in load_lattices() if one.part == HELD_OUT]
-    auto, plain = (measure(lattices, search, orders=ORDERS[::2]) for search in (Closing(), Climb()))
-    assert auto.runs <= 22
-    assert auto.loss <= plain.loss + 0.15
-    assert max(auto.false_verdicts, measure(lattices, Closing(), None, ERRORS, ORDERS[::2]).false_verdicts) <= 0.08
+    careful, climb = (measure(lattices, search) for search in (AUTO, Closing()))
+    assert careful.runs <= 1.2 * climb.runs <= 1.2 * 22
+    assert round(careful.loss, 2) <= round(climb.loss, 2)
+    assert careful.false_verdicts <= 0.08
 
 
 @pytest.mark.slow
 def test_it_keeps_the_gain_of_momentum_and_avoids_its_harm():
     helps, harms = ([load_momentum_lattices()[task]] for task in ("helps", ONLY_HARMS))
     gain = 100 * (find_best(*helps) - find_best(*helps, with_third_key=False))
-    tuned = measure(helps, Closing(), NO_MOMENTUM)
+    tuned = measure(helps, AUTO, NO_MOMENTUM)
     assert measure(helps, Closing()).loss - tuned.loss >= 0.75 * gain
-    assert tuned.runs <= 45
+    assert tuned.runs <= 52
     assert tuned.false_verdicts <= 0.08
-    assert measure(harms, Closing(), NO_MOMENTUM).loss <= measure(harms, Closing()).loss + 0.3
+    assert measure(harms, AUTO, NO_MOMENTUM).loss <= measure(harms, Closing()).loss + 0.3
 
 
 @pytest.mark.slow
@@ -161,7 +161,7 @@ def test_margins_close_with_three_keys_and_by_a_loss():
     lattices = [one for one in load_lattices() if one.part == THREE_KEYS]
     assert measure(lattices, Closing(), BETA).wide <= 0.1 < 0.3 <= measure(lattices, Climb(), BETA).wide
     for lattice in load_momentum_lattices().values():
-        assert measure([lattice], Closing(), NO_MOMENTUM, LOSS).false_verdicts <= 0.08
+        assert measure([lattice], AUTO, NO_MOMENTUM, LOSS).false_verdicts <= 0.08
 
 
 @pytest.mark.slow

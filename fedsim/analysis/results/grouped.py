@@ -274,6 +274,7 @@ class Results:
         """Give one number per run all that its decisions depend on. Tuning margins apply only to final values."""
         runs = [run for group in self.groups.values() for run in group]
         margins = {label: method.margin for label, method in self.methods.items() if is_final}
+        rates = {label: method.smaller_rate for label, method in self.methods.items() if is_final}
         return Paired(
             values,
             self.baseline or next(iter(self.groups)),
@@ -281,6 +282,7 @@ class Results:
             family=max([len(self.groups), *(run.entry.design.num_methods for run in runs if run.entry)]) - 1,
             better=better,
             margins={label: margin.value for label, margin in margins.items() if margin and margin.metric == metric},
+            collapsed={label: rate for label, rate in rates.items() if rate is not None},
             lost={label for label, own in values.items() if any(run.seed not in own for run in self.groups[label])},
             obstacles=[*self._find_obstacles(metric, runs, is_final, better)],
         )

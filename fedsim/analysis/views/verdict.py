@@ -18,9 +18,13 @@ def state_verdict(
     baseline = names[paired.baseline]
     if not decisions:
         return ""
+    advice = [
+        f"{names[label]} collapsed or diverged on a seed, so it cannot be called beaten; try {rate}."
+        for label, rate in paired.collapsed.items()
+    ]
     for limit, reason in OBSTACLES.items():
-        if all(limit in decision.limits for decision in decisions.values()):
-            return f"No method can be called better or worse than {baseline}, because {reason}."
+        if limit != "collapsed" and all(limit in decision.limits for decision in decisions.values()):
+            return " ".join([f"No method can be called better or worse than {baseline}, because {reason}.", *advice])
     found: dict[str, list[str]] = {}
     for label, decision in decisions.items():
         amount = format_interval(decision.interval, metric, percent, "+")
@@ -42,7 +46,7 @@ def state_verdict(
         sentences.append(f"{_list_subjects(found['lost seed'])} not judged, because {OBSTACLES['lost seed']}.")
     if any(decision.limits == {"no margin"} for decision in decisions.values()):
         sentences.append(describe_missing_margins(names, paired.margins))
-    return " ".join(sentences)
+    return " ".join([*sentences, *advice])
 
 
 def describe_missing_margins(names: Mapping[str, str], margins: Collection[str]) -> str:

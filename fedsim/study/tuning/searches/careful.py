@@ -8,24 +8,27 @@ model. Beside one, a point often scores best on a few seeds and collapses on oth
    does not follow them if that model is the best so far.
 2. Under an adaptive server optimizer, it walks along the server's rate first.
 3. It also tries more momentum at the same rates, which makes the step longer.
-4. A run that falls back by as much as a cliff is scored by its worst late evaluation.
-5. A leader beside a cliff is chosen only if it beats its safer neighbor clearly, or on each of four seeds. The margin
-   then also includes the distance to its worst seed.
+4. A run whose late evaluations fall back by more than a cliff loses half of the excess. A point that loses a cliff
+   against the others on a further seed is ruled out.
+5. A leader beside a cliff gets four seeds, and so does its safer neighbor. That one is chosen if the two score
+   alike. If the choice lies beside a cliff, its margin includes the distance to its worst seed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import accumulate, pairwise
-from math import inf, isfinite, isnan
+from itertools import accumulate, pairwise, zip_longest
+from math import inf, isfinite, isnan, nan, sqrt
 from statistics import fmean
 
 from fedsim.analysis.results.tuning_margin import Fit, fit_scores
-from fedsim.study.tuning.searches.climb import MAX_SEEDS, Climb, rank_means
+from fedsim.study.tuning.searches.climb import MAX_SEEDS, Climb, list_rivals, rank_means
 from fedsim.study.tuning.searches.space import CHANCE, COARSE, FINE, REACH, WEAK, Point, Scale, Scores, Space, take_new
 
 CLIFF = 0.1
+ALIKE = 0.1
+"""Scores that differ by this share of a cliff are not alike, however noisy they are."""
 MAX_DESCENT = REACH**5
 """How far a rate is lowered while all trials blow up. Unscaled features can need a rate of 1e-12."""
 
@@ -35,9 +38,17 @@ class Careful(Climb):
 
     def score(self, late: Sequence[float], scale: Scale) -> float:
         fall = max(peak - value for peak, value in zip(accumulate(late, max), late, strict=True))
-        if fall > _measure_cliff(max(late), scale):
-            return min(late)
-        return super().score(late, scale)
+        excess = max(0.0, fall - _measure_cliff(max(late), scale))
+        return super().score(late, scale) - excess / 2
+
+    def screen(self, scores: Scores, scale: Scale) -> Scores:
+        best = [max(filter(isfinite, seed), default=nan) for seed in zip_longest(*scores.values(), fillvalue=nan)]
+        cliff = _measure_cliff(best[0], scale)
+        screened = {}
+        for point, seeds in scores.items():
+            gaps = [top - score for top, score in zip(best, seeds, strict=False)]
+            screened[point] = [nan if gap > gaps[0] + cliff else score for gap, score in zip(gaps, seeds, strict=True)]
+        return screened
 
     def order_rates(self, space: Space) -> list[int]:
         rates = space.find_axes("rate")
@@ -73,15 +84,18 @@ class Careful(Climb):
 
     def list_further(self, space: Space, scores: Scores, fit: Fit[Point], scale: Scale) -> list[Point]:
         leader = rank_means(scores, fit)[0]
-        if longer := take_new(space, scores, _list_longer_steps(space, fit, scale, leader), 1):
-            return longer
+        return take_new(space, scores, _list_longer_steps(space, fit, scale, leader), 1)
+
+    def list_doubtful(self, space: Space, scores: Scores, fit: Fit[Point], scale: Scale) -> list[Point]:
+        leader = rank_means(scores, fit)[0]
         safer = _find_safer(space, scores, fit, scale, leader)
         if safer is None or isnan(fit.noise):
             return []
         fewest = min(len(scores[leader]), len(scores[safer]))
-        if fewest >= MAX_SEEDS:
-            return []
-        return [point for point in (leader, safer) if len(scores[point]) == fewest]
+        if fewest < MAX_SEEDS:
+            return [point for point in (leader, safer) if len(scores[point]) == fewest]
+        # These seeds have shrunk the margin, which must not end the search before the close rivals have had some.
+        return [point for point in list_rivals(scores, fit) if len(scores[point]) < MAX_SEEDS - 1]
 
     def choose(self, space: Space, scores: Scores, scale: Scale) -> Point:
         fit = fit_scores(scores)
@@ -89,12 +103,16 @@ class Careful(Climb):
         safer = _find_safer(space, scores, fit, scale, leader)
         if safer is None:
             return leader
-        leads = [own - other for own, other in zip(scores[leader], scores[safer], strict=False)]
-        return leader if min(leads) > 0 else safer
+        error = fit.noise * sqrt(1 / len(scores[leader]) + 1 / len(scores[safer]))
+        most = ALIKE * _measure_cliff(fit.means[leader], scale)
+        lead = fit.means[leader] - fit.means[safer]
+        # Until a trial has been repeated, the error is NaN.
+        return leader if lead >= most or lead >= error else safer
 
     def measure_margin(
         self, space: Space, scores: Scores, choice: Point, scale: Scale, max_step: float = inf
     ) -> float | None:
+        scores = self.screen(scores, scale)
         fit = fit_scores(scores)
         leader = rank_means(scores, fit)[0]
         # The search has explored around the leader, also if it chooses a safer neighbor.
@@ -125,7 +143,8 @@ def _descend(space: Space, start: Point, axis: int) -> Iterator[Point]:
 
 def _extend_line(space: Space, line: Mapping[Point, float], start: Point, axis: int, scale: Scale) -> Iterator[Point]:
     """Yield the next points along a rate, given the first scores of its points in rising order."""
-    low, *_, high = *line, max(line)
+    low = min(line)
+    high = max(line)
     best = max(line, key=line.__getitem__)
     progress = scale.measure_progress(line[best])
     is_rising = len(line) > 2 and progress > 0 and all(a < b for a, b in pairwise(line.values()))
@@ -147,11 +166,12 @@ def _measure_cliff(score: float, scale: Scale) -> float:
 
 def _list_longer_steps(space: Space, fit: Fit[Point], scale: Scale, leader: Point) -> Iterator[Point]:
     """Yield the leader with more momentum at the same rates, unless that much fails even at the same step."""
-    for k in space.find_axes("momentum") if leader in fit.means else ():
-        floor = fit.means[leader] - _measure_cliff(fit.means[leader], scale)
-        if any(
-            point[k] > leader[k] and fit.means.get(point, -inf) > floor for point in space.list_along_horizon(leader)
-        ):
+    if leader not in fit.means:
+        return
+    floor = fit.means[leader] - _measure_cliff(fit.means[leader], scale)
+    sound = [point for point in space.list_along_horizon(leader) if fit.means.get(point, -inf) > floor]
+    for k in space.find_axes("momentum"):
+        if any(point[k] > leader[k] for point in sound):
             yield space.move(leader, {k: FINE})
 
 

@@ -39,6 +39,7 @@ class Climb(Search):
         left = budget - sum(map(len, scores.values()))
         if not scores:
             return self._begin(space, left)
+        scores = self.screen(scores, scale)
         room = min(BATCH, left)
         if points := take_new(space, scores, self.walk(space, scores, scale), room):
             return points
@@ -48,10 +49,12 @@ class Climb(Search):
             take_new(space, scores, list_promising(space, scores, fit), room)
             or self.list_further(space, scores, fit, scale)[:left]
             or list_rivals(scores, fit)[:left]
+            or self.list_doubtful(space, scores, fit, scale)[:left]
             or take_new(space, scores, _look_further(space, scores, fit, scale), room)
         )
 
     def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
+        scores = self.screen(scores, scale)
         return self.mark(space, scores, self.choose(self.shape(space, scores, scale), scores, scale))
 
     def measure_margin(
@@ -65,6 +68,10 @@ class Climb(Search):
             return space.grid
         steps = [space.move(start, {k: factor}) for k in self.order_rates(space)[:1] for factor in (1 / COARSE, COARSE)]
         return take_new(space, {}, [start, *steps, *space.list_near(start)], min(1 + BATCH, budget))
+
+    def screen(self, scores: Scores, scale: Scale) -> Scores:
+        """Return the scores, with NaN for those that rule their point out."""
+        return scores
 
     def order_rates(self, space: Space) -> list[int]:
         """Return the axes of the rates, in the order in which the walk takes them."""
@@ -104,7 +111,11 @@ class Climb(Search):
         return space
 
     def list_further(self, space: Space, scores: Scores, fit: Fit[Point], scale: Scale) -> list[Point]:
-        """Return the points that need a run once the leader's neighbors are tried."""
+        """Return the new points to try after the leader's neighbors."""
+        return []
+
+    def list_doubtful(self, space: Space, scores: Scores, fit: Fit[Point], scale: Scale) -> list[Point]:
+        """Return the points that need a further seed before the leader can be chosen."""
         return []
 
     def choose(self, space: Space, scores: Scores, scale: Scale) -> Point:

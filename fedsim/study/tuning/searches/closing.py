@@ -13,14 +13,14 @@ Two rules keep the margin from staying open for ever:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import isfinite, isnan
 from operator import itemgetter
 from typing import Literal
 
 from fedsim.analysis.results.tuning_margin import Fit, fit_scores, split_margin
-from fedsim.analysis.tuning import AT_CAP, CLOSED, NOISY, PLATEAU
+from fedsim.analysis.tuning import AT_CAP, BESIDE_CLIFF, CLOSED, NOISY, PLATEAU
 from fedsim.study.tuning.searches.climb import BATCH, MAX_SEEDS, Climb, list_promising, list_rivals, rank_means
 from fedsim.study.tuning.searches.search import Conclusion, Search
 from fedsim.study.tuning.searches.space import FINE, Point, Scale, Scores, Space, take_new
@@ -55,6 +55,7 @@ class Closing(Search):
 
     def _continue(self, space: Space, scores: Scores, scale: Scale) -> list[Point]:
         """Return the next batch, whatever is left of the budget."""
+        scores = self.climb.screen(scores, scale)
         fit = fit_scores(scores)
         leader = rank_means(scores, fit)[0]
         small = measure_small_gain(scale, fit)
@@ -63,6 +64,8 @@ class Closing(Search):
         space = self.climb.shape(_stop_idle_halving(space, scores, fit, small), scores, scale)
         if points := take_new(space, scores, list_promising(space, scores, fit), BATCH):
             return points
+        if points := self.climb.list_further(space, scores, fit, scale):
+            return points
         if points := _try_without_momentum(space, scores, leader):
             return points
         if isnan(fit.noise):
@@ -70,19 +73,14 @@ class Closing(Search):
         # One lucky seed must not end the search.
         if len(scores[leader]) == 1:
             return [leader]
-        if points := self.climb.list_further(space, scores, fit, scale):
-            return points
         shares = split_margin(scores, leader, space.list_near, scale.perfect, CLIFF * small)
         if shares is None:
             return self.climb.propose(space, scores, MAX_SEEDS * (len(scores) + 1), scale)
-        if self._is_closed(sum(shares.values()), small):
-            return []
-        ranked = sorted((point for point in shares if shares[point] > 0), key=shares.__getitem__, reverse=True)
-        points = [point for point in ranked if len(scores.get(point, ())) < MAX_SEEDS][:BATCH]
-        # A seed that the leader lacks would show only that seed's effect.
-        if points and len(scores.get(points[0], ())) >= len(scores[leader]):
-            return [points[0], leader]
-        return points
+        if not self._is_closed(sum(shares.values()), small) and (
+            points := _list_largest_shares(scores, shares, leader)
+        ):
+            return points
+        return self.climb.list_doubtful(space, scores, fit, scale)
 
     def _is_closed(self, margin: float, small: float) -> bool:
         if self.until is None:
@@ -90,6 +88,7 @@ class Closing(Search):
         return margin <= (small if self.until == "auto" else self.until)
 
     def conclude(self, space: Space, scores: Scores, scale: Scale) -> Conclusion:
+        scores = self.climb.screen(scores, scale)
         fit = fit_scores(scores)
         small = measure_small_gain(scale, fit)
         conclusion = self.climb.conclude(_stop_idle_halving(space, scores, fit, small), scores, scale)
@@ -102,11 +101,19 @@ class Closing(Search):
             ending = PLATEAU
         elif self.until is None or self._is_closed(margin, small):
             ending = CLOSED
+        elif self._is_closed_but_for_risk(space, scores, scale):
+            ending = BESIDE_CLIFF
         else:
             ending = NOISY
         return replace(conclusion, ending=ending)
 
+    def _is_closed_but_for_risk(self, space: Space, scores: Scores, scale: Scale) -> bool:
+        fit = fit_scores(scores)
+        margin = Closing(self.until).measure_margin(space, scores, rank_means(scores, fit)[0], scale)
+        return margin is not None and self._is_closed(margin, measure_small_gain(scale, fit))
+
     def measure_margin(self, space: Space, scores: Scores, choice: Point, scale: Scale) -> float | None:
+        scores = self.climb.screen(scores, scale)
         fit = fit_scores(scores)
         small = measure_small_gain(scale, fit)
         space = _stop_idle_halving(space, scores, fit, small)
@@ -126,11 +133,21 @@ def measure_small_gain(scale: Scale, fit: Fit[Point]) -> float:
     if scale.perfect == 1:
         return POINT
     best = max(fit.means.values(), default=0.0)
-    rest = scale.perfect - best if isfinite(scale.perfect) else abs(best)
+    # The seeds' effects can lift a fitted mean beyond a perfect score.
+    rest = abs(scale.perfect - best) if isfinite(scale.perfect) else abs(best)
     gain = best - scale.untrained
     if isnan(gain) or gain <= 0:
         return SHARE_OF_GAIN * rest
     return min(SHARE_OF_GAIN * gain, SHARE_OF_REST * rest)
+
+
+def _list_largest_shares(scores: Scores, shares: Mapping[Point, float], leader: Point) -> list[Point]:
+    ranked = sorted((point for point in shares if shares[point] > 0), key=shares.__getitem__, reverse=True)
+    points = [point for point in ranked if len(scores.get(point, ())) < MAX_SEEDS][:BATCH]
+    # A seed that the leader lacks would show only that seed's effect.
+    if points and len(scores.get(points[0], ())) >= len(scores[leader]):
+        return [points[0], leader]
+    return points
 
 
 def _try_without_momentum(space: Space, scores: Scores, leader: Point) -> list[Point]:
