@@ -16,6 +16,8 @@ from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Literal
 
+from fedsim.core.config.saved_scenarios import refuse_new_run
+
 ClientIds = Literal["names", "positions"]
 """What the labels of a file are."""
 UNKNOWN = -1
@@ -27,12 +29,23 @@ _NUMBER = re.compile(r"[-+]?[0-9]{1,40}(?![.,]000$)([.,][0-9]{0,40})?([eE][-+]?[
 
 @dataclass(frozen=True)
 class ClientMatch:
-    """The position of each label, UNKNOWN or UNTRAINED; the valid labels, for an error; a warning; the reading."""
+    """The position of each label, UNKNOWN or UNTRAINED; the valid labels, for an error; a warning; the reading.
+
+    `is_ambiguous` says that the labels fit as names and as positions, and mean other clients in each reading.
+    """
 
     positions: list[int]
     allowed: str
     warning: str | None = None
     ids: ClientIds = "positions"
+    is_ambiguous: bool = False
+
+    def confirm(self, source: object) -> str | None:
+        """Return the warning, if any. Raise ScenarioError, which names `source`, if the labels are ambiguous."""
+        if self.is_ambiguous:
+            refuse_new_run(f"{source}: {self.warning}")
+            return None
+        return self.warning
 
 
 @dataclass(frozen=True)
@@ -131,8 +144,9 @@ class ClientNames:
         if ids is None and UNKNOWN not in by_position and by_position != by_name:
             row = next(row for row, position in enumerate(by_position) if position != by_name[row])
             other = f"counted from 0, {labels[row].strip()} would be the client {self.names[by_position[row]]}"
-            warning = f"its numbers are read as the data's client names; {other}; {_ask('names', 'positions')}"
-        return ClientMatch(by_name, f"the data's clients are {self.describe()}", warning, "names")
+            advice = "set `client_ids: names` or `client_ids: positions`"
+            warning = f"its numbers fit as the data's client names and as positions: {other}; {advice}"
+        return ClientMatch(by_name, f"the data's clients are {self.describe()}", warning, "names", warning is not None)
 
     def find_rows(self, labels: Sequence[str] | None, count: int, ids: ClientIds | None = None) -> ClientMatch:
         """Find the clients of a file with one row for each. If no label is of use, the rows' order counts."""
@@ -178,7 +192,7 @@ class ClientNames:
     def _describe_positions(self, labels: Sequence[str], positions: Sequence[int]) -> str:
         row = next(row for row, position in enumerate(positions) if position >= 0)
         example = f"{labels[row].strip()} is the client {(self.names or ())[positions[row]]}"
-        return f"its numbers are read as positions from 0, so {example}; {_ask('positions', 'names')}"
+        return f"its numbers are read as positions from 0, so {example}; `client_ids: names` reads them as names"
 
 
 def parse_whole_number(label: str) -> int | None:
@@ -197,10 +211,6 @@ def _keep_unless_positions(names: Sequence[str] | None) -> tuple[str, ...] | Non
     if names is None or all(name == str(position) for position, name in enumerate(names)):
         return None
     return tuple(names)
-
-
-def _ask(taken: str, other: str) -> str:
-    return f"set `client_ids: {taken}` to confirm, or `client_ids: {other}`"
 
 
 def _strip(label: str) -> str:

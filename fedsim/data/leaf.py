@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -14,6 +13,7 @@ from annotated_types import Ge
 from fedsim.core import ScenarioError
 from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import InputPath, resolve_path
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, find_clients_by_id
@@ -25,8 +25,6 @@ from fedsim.data.reading.token_windows import (
     encode_leaf_characters,
     warn_about_unknown_characters,
 )
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +43,8 @@ class Leaf(DatasetConfig):
     """The number of users to use, taken in the order of the files. The default is all."""
     targets: TokenTargets = "last"
     """`last` predicts the character after the window, as in LEAF. `all` predicts the next one at every position."""
+    allow_overlap: bool = field(default=False, metadata=ADDED_LATER)
+    """Accept test windows that overlap the training windows, as after a random split. The scores are then too good."""
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if a subfolder has no files."""
@@ -73,7 +73,8 @@ class Leaf(DatasetConfig):
             test.pop(name, None)
         if not test:
             raise ScenarioError(f"data.clients: the first {self.clients} users have no test examples; use more")
-        _warn_about_random_split(train, test, width)
+        if not self.allow_overlap:
+            _reject_random_split(train, test, width)
         texts = [*train.values(), *test.values()]
         warn_about_unknown_characters(texts, "path")
         tokens = np.concatenate([encode_leaf_characters(text) for text in texts])
@@ -116,13 +117,13 @@ def _join_examples(x: list[Any], y: list[Any], width: int, where: str) -> Iterat
         yield text + target
 
 
-def _warn_about_random_split(train: dict[str, str], test: dict[str, str], width: int) -> None:
+def _reject_random_split(train: dict[str, str], test: dict[str, str], width: int) -> None:
     is_known: list[bool] = []
     for name in [name for name in test if name in train][:20]:
         inputs = {train[name][start : start + width - 1] for start in range(0, len(train[name]), width)}
         is_known += (test[name][start + 1 : start + width] in inputs for start in range(0, len(test[name]), width))
     if sum(is_known) > len(is_known) / 3:
-        log.warning(
-            "data.path: warning: the test windows overlap the training windows, so the test scores are too good; "
-            "split each user's text by time, or the data by user"
+        raise ScenarioError(
+            "data.path: the test windows overlap the training windows, so the test scores would be too good; "
+            "split each user's text by time, or the data by user, or set `data.allow_overlap: true`"
         )

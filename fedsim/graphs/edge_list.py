@@ -65,7 +65,7 @@ def look_up_ends(path: Path, rows: list[Record], labels: list[str], match: Clien
         if (message := _find_edge_row_error(fields, ends, match.allowed))
     ]
     raise_if_file_has_problems(path, problems)
-    warn_about_reading(path, match.warning)
+    warn_about_reading(path, match.confirm(path))
     return np.array(edges, np.int64).reshape(-1, 2)
 
 

@@ -29,7 +29,7 @@ class _Run(NamedTuple):
 def choose_main_metric(summaries: Iterable[Summary], reported: Collection[str] = ()) -> str | None:
     """Return the task's test score, or the clients' mean score if personal or clustered models are compared.
 
-    The test score is the runs' `task.score`, or else accuracy, or else the first by name.
+    The test score is the one that the summaries name. They name none if it is accuracy, or else the first by name.
     The clients' score is chosen only if at least as many runs have it. `reported` holds the runs' metrics, and is
     needed only while none of them has ended. The result is None if they have no score.
 
@@ -61,13 +61,23 @@ def choose_main_metric(summaries: Iterable[Summary], reported: Collection[str] =
     return next((name for name in ("test_accuracy", *scores, *MAIN_METRICS) if name in names), None)
 
 
-def choose_test_score(task: LearningTask) -> str | None:
+def choose_test_score(task: LearningTask) -> str:
     """Return the global model's main metric before a run begins. The task's `metrics` must be set."""
-    return name_score(task) or choose_main_metric((), ["test_loss", *(f"test_{name}" for name in task.metric_names)])
+    ranked = (f"test_{metric.name}" for metric in task.metrics or () if metric.better is not None)
+    return name_score(task) or next(ranked, "test_loss")
+
+
+def name_summary_score(task: LearningTask | None) -> str | None:
+    """Return the `score` of a run's summary, or None if `choose_main_metric` finds it without."""
+    if task is None:
+        return None
+    score = choose_test_score(task)
+    unnamed = choose_main_metric((), ["test_loss", *(f"test_{name}" for name in task.metric_names)])
+    return None if task.score is None and score == unnamed else score
 
 
 def get_score(summary: Summary) -> str | None:
-    """Return the name of the test metric that a run's `task.score` names, or None."""
+    """Return the name of the test metric that a run's summary names as its score, or None."""
     score = summary.get("score") if isinstance(summary, Mapping) else None
     return score if isinstance(score, str) else None
 

@@ -21,13 +21,13 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientIds
+from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.membership import get_file_scope
 from fedsim.participation.traces.log import DeviceLog, hash_file
 from fedsim.participation.traces.rows import LogClock
 from fedsim.participation.traces.sessions import Sessions
 from fedsim.system.safe_pickle import decode_pickle_key, load_safe_pickle
-from fedsim.tabular.skipped_rows import warn_about_reading
 
 Entries = Sequence[tuple[str, dict[str, Any]]]
 FORWARD_PASSES_PER_STEP = 3.0
@@ -157,8 +157,8 @@ def _choose_devices(path: Path, entries: Entries, world: EnvironmentInfo, ids: C
         return in_turn
     by_name = [entry_of[client] for client in clients]
     if ids is None and by_name != in_turn:
-        advice = "set `client_ids: names` to confirm, or `client_ids: positions` to take the devices in turn"
-        warn_about_reading(path, f"its keys are read as the data's client names; {advice}")
+        advice = "set `client_ids: names`, or `client_ids: positions` to take the devices in turn"
+        refuse_new_run(f"{path}: its keys may be the data's client names; {advice}")
     return by_name
 
 

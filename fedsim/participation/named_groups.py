@@ -199,7 +199,7 @@ def find_members(groups: GroupsByName, world: EnvironmentInfo) -> Membership:
     """Return who is in which group. Raise ScenarioError if the groups do not fit the clients."""
     _raise_any(check_named_groups(groups, world))
     for name, group in groups.items():
-        if group.clients and (warning := find_listed_clients(group, world).warning):
+        if group.clients and (warning := find_listed_clients(group, world).confirm(f"groups.{name}.clients")):
             log.warning("groups.%s.clients: %s", name, warning)
     return assign_clients(list(groups.values()), world)
 

@@ -99,7 +99,7 @@ def read_client_table(
     if not known.any():
         table.raise_if_rows_invalid(unknown)
     if not unknown:
-        warn_about_reading(path, match.warning)
+        warn_about_reading(path, match.confirm(path))
     columns = {name: values[known] for name, values in {**table.columns, "client": clients}.items()}
     labels = tuple(compress(table.labels, known))
     return NumericTable(

@@ -118,8 +118,7 @@ def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInputFil
     # Metrics do not affect training.
     trained = {key: task[key] for key in ("loss", "output_scale") if task.get(key) is not None}
     mapping |= {"task": trained} if "loss" in trained else {}
-    if task.get("positive") is not None:
-        mapping["positive"] = task["positive"]
+    mapping |= {key: task[key] for key in ("positive", "ignore_index") if task.get(key) is not None}
     files = hash_input_files(scenario) if inputs is None else inputs
     observers = ("task", "metrics"), ("evaluate", "hooks")
     replace_paths_with_hashes(mapping, [item for item in files if item.key[:2] not in observers])

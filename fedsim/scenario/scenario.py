@@ -325,8 +325,18 @@ class Scenario:
 
     @property
     def loss_target_kind(self) -> str | None:
-        """The kind of training targets that the loss function (`task.loss`) expects, or None if no loss is set."""
-        return None if self.task is None or self.task.loss is None else find_target_kind(self.task.loss)
+        """The kind of training targets that `task.loss` or the model asks for, or None if the targets decide."""
+        if self.task is not None and self.task.loss is not None:
+            return find_target_kind(self.task.loss)
+        return "numbers" if self.implies_regression else None
+
+    @property
+    def implies_regression(self) -> bool:
+        """Whether the model is `linear-regression`, and `task` says nothing of a loss or of classes."""
+        task = self.task or LearningTask()
+        if self.model.name != "linear-regression" or (task.loss, task.positive, task.ignore_index) != (None,) * 3:
+            return False
+        return all("numbers" in metric.supported_output_kinds for metric in task.metrics or ())
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""

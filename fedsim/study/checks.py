@@ -6,7 +6,8 @@ import logging
 from collections.abc import Iterable
 from contextlib import suppress
 
-from fedsim.core import FedsimError
+from fedsim.core import ClientData, FedsimError, ScenarioError, TargetSpec
+from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
 from fedsim.data.table import Table
 from fedsim.data.time_split import LeakError
@@ -14,6 +15,8 @@ from fedsim.engine.trained.unseen_tests import without_warnings
 from fedsim.run_folder.discovery import find_source_run
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
 from fedsim.scenario.checks.warnings import find_setting_warnings
+from fedsim.task import LearningTask, choose_default_loss
+from fedsim.task.outputs import read_declared_outputs
 
 log = logging.getLogger(__name__)
 
@@ -50,18 +53,41 @@ def check_study(scenario: Scenario, runs: Iterable[Scenario], varied: Iterable[s
 
 
 def check_for_leaks(scenario: Scenario) -> None:
-    """Load the user's table or arrays, and compare a warm start with its source. Other errors are left to the run."""
-    leak = None
+    """Refuse leaks and ambiguous labels in the user's table, arrays or warm start. Leave other errors to the run."""
+    refusal: ScenarioError | None = None
     with suppress(FedsimError):
         try:
-            _load_and_compare(scenario)
+            data = _load_and_compare(scenario)
         except LeakError as error:
-            leak = error
-    if leak is not None:
-        raise add_source_locations(scenario, leak)
+            refusal = error
+        else:
+            if isinstance(data, Partitioned) and (problem := _find_ambiguous_labels(scenario, data)):
+                refusal = ScenarioError(problem)
+    if refusal is not None:
+        raise add_source_locations(scenario, refusal)
 
 
-def _load_and_compare(scenario: Scenario) -> None:
+def _find_ambiguous_labels(scenario: Scenario, data: Partitioned) -> str | None:
+    """Return those of a run's refusals that need no model."""
+    from fedsim.data.reading.target_doubts import explain_doubtful_targets
+
+    task = scenario.task or LearningTask()
+    targets = TargetSpec.from_data(data)
+    # A pretrained head and `ignore_index` change the classes.
+    if targets.kind != "labels" or scenario.model.name == "huggingface" or task.ignore_index is not None:
+        return None
+    if task.loss is None and not scenario.implies_regression and (doubt := explain_doubtful_targets(data)):
+        return f"task.loss: {doubt}"
+    if scenario.task is None or targets.num_classes != 2:
+        return None
+    from fedsim.engine.experiment.positive_class import find_doubtful_positive
+
+    task = task.fill_defaults(targets)
+    outputs = read_declared_outputs(task.loss or choose_default_loss(targets), targets)
+    return next((f"{key}: {text}" for key, text in find_doubtful_positive(task, outputs, data)), None)
+
+
+def _load_and_compare(scenario: Scenario) -> ClientData | None:
     if find_source_run(scenario.model, scenario.folder) is not None:
         # This imports PyTorch.
         from fedsim.engine.trained.warm_start import NewRun, reject_leaking_source
@@ -71,4 +97,5 @@ def _load_and_compare(scenario: Scenario) -> None:
         from fedsim.data.reading.table_parsing import keeping_parsed_table
 
         with keeping_parsed_table():
-            scenario.load_data()
+            return scenario.load_data()
+    return None

@@ -79,11 +79,13 @@ class Times:
         are written. Blank cells are NaN.
     format : the format that was used, with which further cells are read in the same way.
     warning : names another way to read the column. The caller must show it.
+    is_favored : whether the rows' order or spacing clearly speaks against that other way.
     """
 
     values: Vector
     format: str
     warning: str | None = None
+    is_favored: bool = False
 
     @property
     def are_dates(self) -> bool:
@@ -257,7 +259,11 @@ class _Column:
             f"{self._quote(row)} is read as {_describe(chosen, row)}, but may be {_describe(other, row)}; set "
             f"`{self.key}` to {chosen.format!r} to confirm this, or to {other.format!r}"
         )
-        return Times(chosen.values, chosen.format, warning)
+        reversals = self._count_reversals(chosen)
+        rival = self._count_reversals(other)
+        is_denser = chosen.are_dates and other.are_dates and 10 * _measure_span(chosen) < _measure_span(other)
+        is_favored = 2 * reversals < rival or (reversals <= rival and is_denser)
+        return Times(chosen.values, chosen.format, warning, is_favored)
 
     def _find_difference(self, one: Times, other: Times) -> int | None:
         differs = np.abs(one.values - other.values) > 0

@@ -57,33 +57,37 @@ class LearningTask:
     """
     metrics: tuple[AnyMetric, ...] | None = None
     """The metrics reported as `test_<name>` in addition to `test_loss`: names (such as `top_5`) or mappings with
-    options. The default is accuracy for classification, plus perplexity for tokens, and mse, mae and r2 for
+    options. The default is accuracy for classification, plus perplexity for tokens, and mae, mse and r2 for
     regression. It is dice, iou and accuracy for masks under cross_entropy or dice, and c_index for survival.
     """
     ignore_index: int | None = field(default=None, metadata=ADDED_LATER)
-    """The value that marks an unknown label or pixel, such as -1 or 255. The loss and the metrics leave it out."""
+    """The value that marks an unknown label or pixel, such as -1 or 255. The loss and the metrics leave it out.
+    By default, they leave out padding that an attention mask or an embedding's `padding_idx` declares. -100 counts
+    every other target."""
     class_axis: ClassAxis | None = field(default=None, metadata=ADDED_LATER)
     """The axis of the outputs for masks or tokens that holds the classes: 1 as in PyTorch, or -1 for the last. By
-    default the shapes decide, and the last axis wins if both fit.
+    default the shapes decide. If both axes fit, this key is required.
     """
     move_targets: bool | None = field(default=None, metadata=ADDED_LATER)
     """Whether crops, flips and rotations move the targets with their images. By default they move a target of the
     image's size, or of that size scaled by one factor. Write false for a matrix that is not a map. If a target has
-    another resolution than its image, fedsim warns until you set this key. Such a target cannot be cropped: a crop is
+    another resolution than its image, this key is required. Such a target cannot be cropped: a crop is
     an error if the model predicts a class for each pixel, and otherwise leaves the target in place."""
     score: str | None = field(default=None, metadata=ADDED_LATER)
     """The metric that counts, such as `f1_macro` or `loss`. It scores the clients, and tuning, targets, tables and the
-    dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is accuracy, or else the
-    first metric in the alphabet.
+    dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is the first of
+    `metrics`.
     """
     positive: str | int | float | bool | None = field(default=None, metadata=ADDED_LATER)
     """The positive one of two classes, as the data write it. It becomes class 1 for the loss, the metrics and
     `predict`, and the other becomes class 0. The default is the larger number, or the later name in the alphabet.
+    If a score or a weight depends on it, names need this key, except for pairs such as `no` and `yes`.
     """
     output_scale: Scale | None = field(default=None, metadata=ADDED_LATER)
     """How a loss of your own reads the model's outputs: as `logits`, `probabilities` or `log_probabilities` of classes
     or labels, or as numbers (`linear`) or their logarithms (`log`). The built-in metrics, `predict` and local
     objectives follow it. By default, the PyTorch functions that the loss calls and the model's last layer decide.
+    If the model's last layer contradicts the loss, or your loss is not least at the target, this key is required.
     """
 
     def __post_init__(self) -> None:

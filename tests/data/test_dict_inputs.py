@@ -93,11 +93,12 @@ def test_all_forms_of_tokenized_data_give_the_same_run(tmp_path):
 
 def test_token_targets_of_different_lengths_are_masked(tmp_path):
     clients = np.array(["a", "b"] * 4, dtype=object)  # as a pandas column of text gives them
-    data = {"x": tokenize(ROWS[:8], False), "y": ROWS[:8], "client": clients}
-    data |= {"x_test": tokenize(ROWS[8:], False), "y_test": ROWS[8:]}
+    tags = [[token % 8 + 1 for token in row] for row in ROWS]
+    data = {"x": tokenize(ROWS[:8], False), "y": tags[:8], "client": clients}
+    data |= {"x_test": tokenize(ROWS[8:], False), "y_test": tags[8:]}
     run = fedsim.run(SCENARIO, out=tmp_path / "run", model=Tagger, data=data, evaluate={"batch_size": 3})
     table, tokens = torch.from_numpy(np.load(run.folder / "params.npz")["table.weight"]), np.concatenate(ROWS[8:])
-    expected = nn.functional.cross_entropy(table[tokens], torch.from_numpy(tokens))
+    expected = nn.functional.cross_entropy(table[tokens], torch.from_numpy(tokens % 8 + 1))
     assert run.final["test_loss"] == pytest.approx(float(expected), rel=1e-6)
 
 

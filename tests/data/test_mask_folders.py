@@ -67,13 +67,16 @@ def test_each_way_to_save_a_mask_gives_its_classes(tmp_path, masks, draw):
     np.testing.assert_array_equal(data.y, masks)
 
 
-@pytest.mark.parametrize(("step", "ignored", "warns"), [(127, 254, True), (127, 2, False), (1, 255, False)])
+@pytest.mark.parametrize(("step", "ignored", "is_refused"), [(127, 254, True), (127, 2, False), (1, 255, False)])
 @pytest.mark.slow
-def test_ignoring_a_gray_level_that_was_renumbered_warns(tmp_path, caplog, step, ignored, warns):
+def test_ignoring_a_gray_level_that_was_renumbered_is_refused(tmp_path, step, ignored, is_refused):
     write(tmp_path, step * LABELS)
     scenario = make(tmp_path, {"clients": 2, "masks": True}, rounds=1, task={"ignore_index": ignored})
-    fedsim.run(scenario, out=tmp_path / "run")
-    assert ("task.ignore_index" in caplog.text) == warns
+    if is_refused:
+        with pytest.raises(ScenarioError, match=r"task\.ignore_index"):
+            fedsim.run(scenario, out=tmp_path / "run")
+    else:
+        assert fedsim.run(scenario, out=tmp_path / "run").status == "completed"
 
 
 def test_a_binary_jpeg_mask_is_thresholded(tmp_path, caplog):

@@ -14,6 +14,7 @@ import pytest
 
 import fedsim
 from fedsim.cli.scenario.validate import validate
+from fedsim.core import ScenarioError
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
 from fedsim.data.table import Table
 from fedsim.scenario import from_dict
@@ -116,7 +117,7 @@ def test_files_in_the_layout_of_the_adult_dataset() -> None:
     assert error_keys(table(path="adult.data", columns=("age", "y"))) == ["columns"]
     options = {"columns": ("age", "work", "y"), "features": "all", "missing": "impute"}
     config = table(path="adult.data", test_path="adult.test", **options)
-    assert "'>50K' and '>50K.'" in warnings_of(config, "label")
+    assert "final period" in warnings_of(config, "rename_labels")
     merged = replace(config, rename_labels={">50K.": ">50K", "<=50K.": "<=50K"})
     assert [key for key, _ in merged.find_warnings_in(".", 1)] == ["test_path"]  # Its first line is skipped.
     data = pickle.loads(pickle.dumps(merged)).load(1)
@@ -167,8 +168,8 @@ def test_client_ids(written: list[Any], ids: tuple[str, ...]) -> None:
 
 def test_text_labels_are_compared_as_written() -> None:
     write(x=X, y=["None", "NA", "Mild ", "mild"] * 5)
-    assert table().load(1).values.tolist() == ["Mild", "NA", "None", "mild"]
-    assert "'Mild' and 'mild'" in warnings_of(table(), "label")
+    assert table(rename_labels={}).load(1).values.tolist() == ["Mild", "NA", "None", "mild"]
+    assert "'Mild' and 'mild'" in dict(table(rename_labels={"NA": "NA"}).find_problems_in("."))["rename_labels"]
 
 
 @pytest.mark.parametrize("labels", [[f"name {k}" for k in range(20)], [*np.arange(19) / 7, "#DIV/0!"]])
@@ -191,13 +192,10 @@ def test_row_ids_and_one_hot_targets_are_left_out_unless_they_are_named(caplog) 
     assert not caplog.text
 
 
-def test_a_run_warns_about_one_hot_arrays() -> None:
-    from fedsim.store.database import Store
-
+def test_one_hot_arrays_need_a_loss() -> None:
     np.savez("d.npz", x=np.array(X), y=np.eye(3)[np.arange(20) % 3])
-    run = fedsim.run(SCENARIO | {"data": {"dataset": "npz", "path": "d.npz", "clients": 2}}, out="run")
-    with Store(run.store) as store:
-        assert [notice["kind"] for notice in store.notices(run.id)] == ["data"]
+    with pytest.raises(ScenarioError, match="one-hot"):
+        fedsim.run(SCENARIO | {"data": {"dataset": "npz", "path": "d.npz", "clients": 2}}, out="run")
 
 
 def test_codes_that_mix_numbers_and_text_are_a_text_column() -> None:
@@ -270,10 +268,10 @@ def test_whole_number_measurements_warn_as_classes_but_not_as_regression_targets
     assert not warnings_of(table(), "label")
 
 
-def test_the_label_na_is_a_class_with_a_warning() -> None:
+def test_the_label_na_needs_a_decision() -> None:
     write(x=X, y=["male", "female", "NA", "female"] * 5)
-    assert "'NA'" in warnings_of(table(), "label")
-    assert table().load(1).num_classes == 3
+    assert error_keys(table()) == ["rename_labels"]
+    assert table(rename_labels={"NA": "NA"}).load(1).num_classes == 3
     assert table(rename_labels={"NA": ""}, missing="drop").load(1).num_classes == 2
 
 

@@ -123,7 +123,7 @@ def test_first_task_metric_names_client_metrics(tmp_path: Path) -> None:
     partition = {"kind": "natural", "column": "client"}
     settings["data"] = {"dataset": "npz", "path": str(tmp_path / "numbers.npz"), "partition": partition}
     final = fedsim.run(settings, out=tmp_path / "run").summary["final"]
-    assert final["client_mse_worst_decile"] > final["client_mse_q90"] > final["client_mse_mean"] > 0
+    assert final["client_mae_worst_decile"] > final["client_mae_q90"] > final["client_mae_mean"] > 0
     assert not any(name.startswith("client_accuracy") for name in final)
 
 

@@ -44,7 +44,7 @@ def test_tenths_equal_those_of_pandas(clients, held_out):
     ranks = pd.Series(RANKS)[~draw_held_out_clients(held_out, 40, 0)]
     tenths = pd.qcut(ranks, 10, labels=False) + 1
     means = pd.Series(scores.values["client"], scores.clients).reindex(ranks.index).groupby(tenths).mean()
-    assert [metrics.get(f"client_mse_p{k}", np.nan) for k in means.index] == pytest.approx([*means], nan_ok=True)
+    assert [metrics.get(f"client_mae_p{k}", np.nan) for k in means.index] == pytest.approx([*means], nan_ok=True)
     assert judged["missing_tenths"] == {
         str(k): NOT_SAMPLED if ranks[tenths == k].max() >= 20 else NO_TEST_EXAMPLE for k in means.index[means.isna()]
     }
@@ -57,10 +57,10 @@ def test_the_run_and_its_table_say_why_a_tenth_is_missing(tmp_path, capsys):
     (tmp_path / "s.yaml").write_text(dump(scenario(DATA, "mlp", **KEYS)))
     assert main(["run", "s.yaml", "--out", "run"]) == 0
     assert f"1, 2, 3, 4, 5: {NO_TEST_EXAMPLE}" in "".join(capsys.readouterr())
-    assert main(["table", "run", "--metric", "client_mse_p1"]) == 2
+    assert main(["table", "run", "--metric", "client_mae_p1"]) == 2
     assert NO_TEST_EXAMPLE in " ".join("".join(capsys.readouterr()).split())
     with pytest.raises(ScenarioError, match=rf"stop\.metric.*{NO_TEST_EXAMPLE}"):
-        evaluate(stop={"metric": "client_mse_p1", "patience": 1})
+        evaluate(stop={"metric": "client_mae_p1", "patience": 1})
 
 
 @pytest.mark.slow

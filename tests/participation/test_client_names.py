@@ -102,7 +102,6 @@ def prepare_trace(folder, names, label, **keys):
 @pytest.mark.parametrize(
     ("label", "ids", "position", "warns"),
     [
-        (1, None, 0, True),
         (1, "names", 0, False),
         (1, "positions", 1, False),
         (0, None, 0, True),
@@ -113,6 +112,11 @@ def test_a_run_says_how_it_read_numbers_that_can_be_names_or_positions(tmp_path,
     experiment = build_experiment(prepare_trace(tmp_path, [1, 2, 3, 4], label, client_ids=ids))
     assert experiment.process.cohort(1).tolist() == [position]
     assert ("client_ids" in caplog.text) == warns
+
+
+def test_a_number_that_fits_both_ways_is_refused(tmp_path):
+    with pytest.raises(ScenarioError, match="client_ids"):
+        build_experiment(prepare_trace(tmp_path, [1, 2, 3, 4], 1))
 
 
 @pytest.mark.parametrize(("label", "ids"), [("Oslo", None), (7, None), (0, "names"), ("Cork", "positions")])
@@ -132,7 +136,9 @@ def test_fedscale_devices_are_found_by_their_keys(tmp_path):
     data = write_data(tmp_path, "table", [2, 3], np.random.default_rng(0))
     devices = {key: {"computation": 1, "communication": 8 * key} for key in (1, 2, 3)}
     (tmp_path / "capacity").write_bytes(pickle.dumps(devices))
-    for ids, keys in ((None, [2, 3]), ("positions", [1, 2])):
+    with pytest.raises(ScenarioError, match="client_ids"):
+        build_experiment(load(tmp_path, data=data, devices={"file": "capacity", "batch_size": 1}))
+    for ids, keys in (("names", [2, 3]), ("positions", [1, 2])):
         scenario = load(tmp_path, data=data, devices={"file": "capacity", "batch_size": 1, "client_ids": ids})
         assert (build_experiment(scenario).clock.up_bytes_per_s / 1024).tolist() == keys
 

@@ -1,6 +1,7 @@
 """The durations and times of a log, in the forms in which programs write them."""
 
 import json
+from contextlib import nullcontext
 from datetime import datetime, time, timedelta
 from pathlib import Path
 
@@ -81,13 +82,16 @@ def test_a_unit_is_found_anywhere_in_the_name(name, length, caplog):
         ("duration_ms_min", 120),
     ],
 )
-def test_a_word_with_another_meaning_keeps_the_reading_and_warns(name, length, caplog):
+def test_a_word_with_another_meaning_is_refused(name, length, caplog):
     keys = write_log(name, length)
     assert measure_first_session(replay(**keys, duration_unit="ms")) == length / 1000
     assert not caplog.text
-    assert measure_first_session(replay(**keys)) == 2 * HOUR
-    assert name in caplog.text
-    assert "duration_unit" in caplog.text
+    with pytest.raises(ScenarioError, match=f"{name}.*duration_unit"):
+        replay(**keys)
+
+
+def asking_for_the_unit(is_doubted):
+    return pytest.raises(ScenarioError, match="duration_unit") if is_doubted else nullcontext()
 
 
 def test_the_key_goes_before_the_name_and_the_name_before_time_unit():
@@ -117,40 +121,40 @@ def test_assumed_seconds_are_doubted_if_the_sessions_do_not_suit_the_times(lengt
     keys = write_log("duration", length)
     replay(**keys, duration_unit="s")
     assert not caplog.text
-    replay(**keys)
-    assert ("duration_unit" in caplog.text) == is_doubted
+    with asking_for_the_unit(is_doubted):
+        replay(**keys)
 
 
 @pytest.mark.parametrize(("factor", "is_doubted"), [(1, False), (1000, True), (1 / 60, True), (1 / 3600, True)])
 @pytest.mark.parametrize("mean_pause_s", [600, 20_000])
-def test_irregular_sessions_are_doubted_only_in_a_wrong_unit(mean_pause_s, factor, is_doubted, caplog):
+def test_irregular_sessions_are_doubted_only_in_a_wrong_unit(mean_pause_s, factor, is_doubted):
     rng = np.random.default_rng(0)
     lengths = rng.exponential(200, (3, 50))
     starts = np.cumsum(lengths + rng.exponential(mean_pause_s, (3, 50)), axis=1) - lengths
     log = {"device": np.repeat(range(3), 50), "start": starts.ravel(), "duration": lengths.ravel() * factor}
     pd.DataFrame(log).to_csv("log.csv", index=False)
-    replay(round_s=10)
-    assert ("duration_unit" in caplog.text) == is_doubted
+    with asking_for_the_unit(is_doubted):
+        replay(round_s=10)
 
 
 @pytest.mark.parametrize(("step_s", "length", "is_doubted"), [(HOUR, 200, True), (60, 30, True), (60, 200, False)])
-def test_sessions_that_are_shorter_than_the_precision_of_the_times_are_doubted(step_s, length, is_doubted, caplog):
+def test_sessions_that_are_shorter_than_the_precision_of_the_times_are_doubted(step_s, length, is_doubted):
     starts = step_s * np.cumsum([1, 7, 2, 11, 3] * 3)
     pd.DataFrame({"device": 0, "start": starts, "duration": length}).to_csv("log.csv", index=False)
-    replay()
-    assert ("duration_unit" in caplog.text) == is_doubted
+    with asking_for_the_unit(is_doubted):
+        replay()
 
 
-def test_seconds_beside_times_in_milliseconds_are_doubted(caplog):
+def test_seconds_beside_times_in_milliseconds_are_doubted():
     Path("log.csv").write_text("device,start,duration\n" + "".join(f"0,{k * 14_400_000},7200\n" for k in range(5)))
-    replay(time_unit="ms")
-    assert "duration_unit" in caplog.text
+    with asking_for_the_unit(True):
+        replay(time_unit="ms")
 
 
-def test_a_unit_in_the_name_of_the_times_is_pointed_out(caplog):
+def test_a_unit_in_the_name_of_the_times_is_pointed_out():
     Path("log.csv").write_text("device,start_min,end_min\n0,0,120\n")
-    replay(columns={"start": "start_min", "end": "end_min"})
-    assert "time_unit: min" in caplog.text
+    with pytest.raises(ScenarioError, match="time_unit: min"):
+        replay(columns={"start": "start_min", "end": "end_min"})
 
 
 def test_texts_equal_what_pandas_and_python_wrote():

@@ -104,7 +104,6 @@ DATED = "device,start,end|0,2024-03-04 08:00:00,2024-03-04 08:00:20|1,2024-03-04
         ("client,start_s,end_s|0,10,10|1,0,40", {}, ".... xxxx", "without a length"),
         ("device,start,end|0,0,10|van,0,40|7,0,40", {}, "x... ....", "2 of 3"),
         ("device,start,end|1,0,10|01,20,40", {}, ".... x.xx", None),
-        ("device,start,end|0,1700000000000,1700000000020", {}, "xxxx ....", "time_unit"),
         ("time,client,state|0,0,a|0,1,a.|40,1,b", {"online": ["a"]}, "xxxx ....", "'a.'"),
         ("client,start_s,end_s|0,10,20|1,20,40", {"dropouts": True}, "x..x .xx.", "between"),
         ("device,start,end,state|0,0,10,down|1,20,40,down", {"initially": "online"}, ".... xx..", "outage"),
@@ -132,7 +131,6 @@ DATED = "device,start,end|0,2024-03-04 08:00:00,2024-03-04 08:00:20|1,2024-03-04
         (SAMPLES, {}, "xxxx xxxx", "timeout_s: 30"),
         (SAMPLES, {"timeout_s": 10}, "xxxx x...", None),
         ("device,time,state|1,0,1|" + "|".join(f"0,{10 * k},{k % 2}" for k in range(99)), {}, ".x.x xxxx", None),
-        (STATES, {}, "xxxx xxxx", "state"),
         (STATES, {"columns": {"state": "state"}}, "xx.. ...x", None),
         (STATES, {"columns": {"state": ""}}, "xxxx xxxx", None),
         ("client,start_s,end_s|0,10,20|1,20,40", {}, ".x.. ..xx", None),
@@ -147,6 +145,18 @@ DATED = "device,start,end|0,2024-03-04 08:00:00,2024-03-04 08:00:20|1,2024-03-04
 def test_reading(text, keys, expected, warning, replay, caplog):
     assert draw(replay(text, **keys), 4) == expected.split()
     assert warning in caplog.text if warning else not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "keys", "key"),
+    [
+        ("device,start,end|0,1700000000000,1700000000020", {}, "time_unit"),
+        (STATES, {}, "state"),
+    ],
+)
+def test_a_log_with_two_readings_is_refused(text, keys, key, replay):
+    with pytest.raises(ScenarioError, match=key):
+        replay(text, **keys)
 
 
 @pytest.mark.parametrize(
@@ -225,15 +235,17 @@ def test_a_folder_has_a_file_for_each_device(describe, replay, tmp_path):
         (["time\n0\n10", "time\n30"], {}, "xx.. ...x"),
         (["0\n10", "30"], {"columns": {"time": 0}}, "xx.. ...x"),
         (["time,user\n0,1\n10,0", "time,user\n30,0"], {"columns": {"client": ""}}, "xx.. ...x"),
-        (["time,user\n0,1\n10,0", "time,user\n30,0"], {}, ".x.x x..."),
+        (["time,user\n0,1\n10,0", "time,user\n30,0"], {"columns": {"client": "user"}}, ".x.x x..."),
     ],
 )
-def test_a_folder_of_heartbeats_warns_if_a_column_names_other_devices(texts, keys, expected, replay, tmp_path, caplog):
+def test_a_folder_of_heartbeats_asks_if_a_column_names_other_devices(texts, keys, expected, replay, tmp_path):
     (tmp_path / "logs").mkdir()
     for device, text in enumerate(texts):
         (tmp_path / f"logs/{device}.csv").write_text(text)
     assert draw(replay("", file=str(tmp_path / "logs"), timeout_s=10, **keys), 4) == expected.split()
-    assert ("columns.client" in caplog.text) == (expected != "xx.. ...x")
+    if "user" in texts[0]:
+        with pytest.raises(ScenarioError, match=r"columns\.client"):
+            replay("", file=str(tmp_path / "logs"), timeout_s=10)
 
 
 def test_fedscales_file_is_read_once_for_each_content(replay, tmp_path):

@@ -1,6 +1,7 @@
 """States from several columns, devices that were recorded at different times, and the shipped sensing study."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -137,10 +138,10 @@ def test_parts_of_a_table_are_no_devices(name, caplog):
 
 
 @pytest.mark.parametrize("client", ["phone_id", "device"])
-def test_files_that_may_be_parts_are_doubted_as_devices(client, caplog):
+def test_files_that_may_be_parts_are_doubted_as_devices(client):
     write_parts("part.{}.parquet", client)
-    list_cohorts(None, 3, file="log", assign="random")
-    assert ("columns.client" in caplog.text) == (client == "phone_id")
+    with pytest.raises(ScenarioError, match=r"columns\.client") if client == "phone_id" else nullcontext():
+        list_cohorts(None, 3, file="log", assign="random")
 
 
 def test_a_numpy_matrix_is_refused_with_the_remedy():

@@ -85,10 +85,11 @@ def test_a_time_may_have_several_columns(formats, given):
 
 @pytest.mark.parametrize("direction", [1, -1])
 @pytest.mark.parametrize("step", ["7min", "h", "5h"])
-def test_a_clock_without_am_and_pm_gets_a_warning(step, direction):
+def test_a_clock_without_am_and_pm_is_refused(step, direction):
     times = pd.date_range("2024", periods=300, freq=step)[::direction]
     columns = {"time": times.strftime("%Y-%m-%d %I:%M")}
-    assert "time_format" in dict(read(columns, repeated_times="first").warnings)["time"]
+    with pytest.raises(ScenarioError, match="time_format"):
+        read(columns, repeated_times="first")
     assert "time" not in dict(read(columns, repeated_times="first", time_format="%Y-%m-%d").warnings)
     assert not read({"time": times[times.hour.isin(range(1, 13))]}).warnings
 

@@ -93,11 +93,17 @@ def test_logits_with_the_classes_first_train_as_those_with_the_classes_last(leng
         assert final(run, "perplexity") == pytest.approx(final(expected, "perplexity"), rel=1e-3)
 
 
+def refusal_of(*arguments, **keys):
+    with pytest.raises(ScenarioError) as caught:
+        build(*arguments, **keys)
+    return str(caught.value)
+
+
 def test_square_logits_are_probed_or_doubted():
     data = next_tokens(13)
     assert build(data, own("ClassesFirst")).task.class_axis == 1
     assert not warnings_of(data, own("Tokens"))
-    assert "task.class_axis" in warnings_of(data, own("FixedLength"))
+    assert "task.class_axis" in refusal_of(data, own("FixedLength"))
 
 
 def test_labels_keep_their_numbers_only_for_a_model_with_extra_outputs():
@@ -171,15 +177,20 @@ def test_items_with_lengths_are_pointed_to_a_dict():
 
 
 @pytest.mark.parametrize(("step", "token"), [(1, 0), (-1, 0), (1, 11)])
-def test_padded_targets_get_a_warning_until_they_are_ignored(step, token):
+def test_padded_targets_are_ignored_or_refused(step, token):
     rows = np.where(padded() == 0, token, padded())[:, ::step]
     data = npz(x=rows[:, :-1], y=rows[:, 1:])
-    assert f"ignore_index: {token}" in warnings_of(data, own("Tokens"))["task.ignore_index"]
+    if token:
+        assert f"ignore_index: {token}" in refusal_of(data, own("Tokens"))
+    else:
+        assert (build(data, own("Tokens")).data.y == -100).tolist() == (
+            (rows[:, :-1] == 0) | (rows[:, 1:] == 0)
+        ).tolist()
     assert not warnings_of(data, own("Tokens"), task={"ignore_index": token})
 
 
 def test_padding_that_shares_its_value_with_a_tag_cannot_be_ignored_by_value():
-    assert "-100" in warnings_of(npz(x=padded(), y=padded() % 3), "gru")["task.ignore_index"]
+    assert "write -100" in refusal_of(npz(x=padded(), y=padded() % 3), "gru")
 
 
 @pytest.mark.parametrize("name", ["lstm", "gru"])
@@ -198,13 +209,13 @@ def test_other_models_that_read_padding_get_a_warning():
     assert "padding" in warnings_of(data, own("Last"))["model"]
 
 
-def test_unshifted_targets_get_a_warning():
-    assert "shift" in warnings_of(npz(x=counting(), y=counting()), "embedding-gru")["data"]
+def test_unshifted_targets_are_refused():
+    assert "shift" in refusal_of(npz(x=counting(), y=counting()), "embedding-gru")
 
 
-def test_outputs_that_follow_the_batch_get_a_warning_with_the_line():
-    assert "batch_first" in warnings_of(next_tokens(), own("Tokens", batch_first=False))["model"]
-    assert "networks.py:" in warnings_of(next_tokens(), own("PositionsAlongBatch"))["model"]
+def test_outputs_that_follow_the_batch_are_refused_with_the_line():
+    assert "batch_first" in refusal_of(next_tokens(), own("Tokens", batch_first=False))
+    assert "networks.py:" in refusal_of(next_tokens(), own("PositionsAlongBatch"))
     uneven = {"dataset": "tests.sequences.networks:uneven_rows", "clients": 2}
-    assert "attention_mask" in warnings_of(uneven, own("Mean"))["model"]
+    assert "attention_mask" in refusal_of(uneven, own("Mean"))
     assert not warnings_of(uneven, own("MaskedMean"))

@@ -58,8 +58,9 @@ def test_leafs_folders_keep_their_split(caplog):
     assert not caplog.text
     write_leaf("train", range(0, 100, 2))
     write_leaf("test", range(1, 100, 2))
-    scenario(LEAF).load_data()
-    assert "overlap" in caplog.text
+    with pytest.raises(ScenarioError, match="allow_overlap"):
+        scenario(LEAF).load_data()
+    assert len(scenario(LEAF | {"allow_overlap": True}).load_data().test.y) == 100
 
 
 @pytest.mark.parametrize("record", [{"x": [[0.5]], "y": [1]}, {"x": ["short"], "y": ["a"]}, {"x": ["a"]}, []])

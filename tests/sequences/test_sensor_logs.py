@@ -83,7 +83,7 @@ def test_test_rows_change_no_training_example(seed):
     log = make_plants(seed, 0.3)
     log["state"] = rng.choice(["on", "off", ""], len(log))
     keys = IMPUTE | {"recording": "machine", "scale_label": True, "features": [*READINGS, "state"]}
-    keys |= {"normalise": str(rng.choice(["client", "channel"])), "gap": int(rng.integers(3))}
+    keys |= {"normalise": str(rng.choice(["client", "channel"])), "gap": int(rng.integers(3)), "missing_values": []}
     groups = ["meter", "machine"]
     if seed % 2:
         # The second client's rows follow the first one's test rows, and begin with a gap.
@@ -159,7 +159,8 @@ def test_a_declared_code_equals_an_empty_cell(code, missing):
     log.to_csv("log.csv", index=False, na_rep=str(code))
     assert contents(keys | {"missing_values": [code]}) == expected
     if code != "ERR":
-        assert f"missing_values: [{code}]" in warned(keys)
+        with pytest.raises(ScenarioError, match=rf"missing_values: \[{code}\]"):
+            contents(keys)
         assert "missing_values" not in warned(keys | {"missing_values": []}) + warned(keys | {"missing_values": [code]})
 
 

@@ -15,29 +15,24 @@ from fedsim.store.run_folders import read_row
 from tests.task.helpers import ROWS, train
 from tests.task.imbalanced import describe, make_payments
 
-PAYMENTS = make_payments("theft")
-LEGIT = PAYMENTS[PAYMENTS.label == "legit"]
+PAYMENTS = make_payments("theft", "no theft")
+LEGIT = PAYMENTS[PAYMENTS.label == "no theft"]
 CLIENTS = {"clients": "all", "every": 2}
 BLIND = {"kind": "cross_entropy", "class_weights": [1, 0]}
 
 
-@pytest.mark.parametrize(("score", "mean"), [("f1_binary", 0.75), ("recall", 1), ("average_precision", 1)])
-def test_a_client_without_positives_is_left_out_or_counts_as_zero_with_a_warning(score, mean, tmp_path, caplog):
+@pytest.mark.parametrize("score", ["f1_binary", "recall", "average_precision"])
+def test_a_client_without_positives_is_left_out(score, tmp_path):
     is_ill = (PAYMENTS.site < 3) & (PAYMENTS.index % 5 == 0)
     rows = PAYMENTS.assign(label=is_ill.astype(int), a=4.0 * is_ill - 2 + 0.1 * PAYMENTS.a)
     run = fedsim.run(describe(tmp_path, rows, task={"score": score}, evaluate=CLIENTS), out=tmp_path / "run")
     assert run.final["test_accuracy"] == 1
-    assert run.final[f"client_{score}_mean"] == mean
-    assert run.final[f"client_{score}_worst_decile"] == (mean == 1)
-    assert sum("1 of 4" in text and score in text for text in caplog.messages) == (mean < 1)
-    assert ("clients_without_positives" in run.summary["limits"]) == (mean < 1)
+    assert run.final[f"client_{score}_mean"] == run.final[f"client_{score}_worst_decile"] == 1
 
 
-def test_a_label_without_positives_counts_as_zero_with_a_warning(tmp_path):
+def test_a_label_without_positives_is_named(tmp_path):
     y = (ROWS[:, :3] > [0, 0, 9]).astype(int)
     run = train(tmp_path, ROWS, y, task={"metrics": ["f1_macro", "recall"]})
-    assert run.final["test_f1_macro"] <= 2 / 3
-    assert run.final["test_recall"] <= 2 / 3
     assert "f1_macro, recall" in run.summary["limits"]["no_positives"]
 
 
@@ -61,7 +56,7 @@ def test_every_view_of_a_study_without_positives_says_that_its_score_is_undefine
     assert study.exit_code == 0
     assert study._main.metric == "client_recall_mean"
     assert study.table["test_recall"].isna().all()
-    assert (study.table["test_f1_binary"] == 0).all()
+    assert not (study.table["test_f1_binary"] > 0).any()
     assert "undefined" in str(study)
     assert "f1_binary" in str(study)
     table = fedsim.table(study.folder, metric="test_recall", format="md")

@@ -3,9 +3,11 @@
 from functools import reduce
 
 import numpy as np
+import pytest
 from torch import nn
 
 import fedsim
+from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from fedsim.task import LearningTask
@@ -51,6 +53,12 @@ def train(out, x, y, **keys):
 
 def find_warnings(x, y, **keys):
     return dict(build(x, y, **keys).task_choice.find_warnings())
+
+
+def find_refusal(x, y, **keys):
+    with pytest.raises(ScenarioError) as caught:
+        build(x, y, **keys)
+    return str(caught.value)
 
 
 def adapt(loss, targets):

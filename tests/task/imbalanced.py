@@ -32,7 +32,9 @@ def score_with_scikit_learn(logits, y):
         if y.ndim == 2:
             labels = [score_with_scikit_learn(logits[:, [k]], y[:, k]) for k in range(y.shape[1])]
             frame = pd.DataFrame(labels)[(y >= 0).any(0)]
-            return frame.fillna({"recall": 0, "precision": 0}).mean().to_dict()
+            occurs = frame[["recall", "precision"]].notna().any(axis=1)
+            frame[occurs] = frame[occurs].fillna({"recall": 0, "precision": 0})
+            return frame.mean().to_dict()
         logits, y = logits[y >= 0].astype(float), y[y >= 0]
         if not len(y):
             return dict.fromkeys(METRICS, np.nan)

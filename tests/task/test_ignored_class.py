@@ -15,10 +15,10 @@ def run(values, shape, tmp_path):
     fedsim.run(scenario, task={"ignore_index": 255}, out=tmp_path / "out")
 
 
-@pytest.mark.parametrize("values", [(0, 255), (0, 1, 255)])
-def test_masks_of_one_class_cause_a_warning(values, tmp_path, caplog):
-    run(values, (4, 4), tmp_path)
-    assert ("task.ignore_index" in caplog.text) == (len(values) == 2)
+def test_masks_of_one_class_are_rejected(tmp_path):
+    with pytest.raises(ScenarioError, match=r"task\.ignore_index"):
+        run((0, 255), (4, 4), tmp_path)
+    run((0, 1, 255), (4, 4), tmp_path)
 
 
 def test_labels_of_one_class_are_rejected(tmp_path):

@@ -10,7 +10,7 @@ from torch import nn
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.kernels.data_loading import create_example_source, load_client_examples
 from fedsim.core import ScenarioError
-from tests.task.helpers import IMAGES, ROWS, build, find_warnings
+from tests.task.helpers import IMAGES, ROWS, build, find_refusal, find_warnings
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,7 @@ def read_targets(experiment):
 @pytest.mark.parametrize("validation", [None, 0.2])
 def test_a_key_keeps_a_matrix_in_place(validation):
     keys = LINEAR | {"client__augment": ["flip"], "data__partition": TURNED, "validation": validation}
-    assert not (read_targets(build(IMAGES, POSES, **keys)) == POSE).all()
+    assert not (read_targets(build(IMAGES, POSES, task__move_targets=True, **keys)) == POSE).all()
     experiment = build(IMAGES, POSES, task__move_targets=False, **keys)
     assert (read_targets(experiment) == POSE).all()
     assert not dict(experiment.task_choice.find_warnings())
@@ -68,7 +68,7 @@ def test_the_key_also_holds_for_custom_client_data():
 
 def test_a_run_says_whether_it_moves_the_targets():
     flips = LINEAR | {"client__augment": ["flip"]}
-    assert "task.move_targets" in find_warnings(IMAGES, POSES, **flips)["client.augment"]
+    assert "task.move_targets" in find_refusal(IMAGES, POSES, **flips)
     assert not find_warnings(IMAGES, POSES, task__move_targets=True, **flips)
     assert "client.augment" in build(IMAGES, IMAGES[:, 0], **flips).task_choice.describe()
     with pytest.raises(ScenarioError, match=r"task\.move_targets"):
@@ -77,8 +77,8 @@ def test_a_run_says_whether_it_moves_the_targets():
 
 def test_a_matrix_that_cannot_be_cropped_stays_in_place():
     crops = LINEAR | {"client__augment": ["crop", "flip"]}
-    experiment = build(IMAGES, POSES, **crops)
+    experiment = build(IMAGES, POSES, task__move_targets=False, **crops)
     assert (read_targets(experiment) == POSE).all()
-    assert "client.augment" in dict(experiment.task_choice.find_warnings())
+    assert "task.move_targets" in find_refusal(IMAGES, POSES, **crops)
     with pytest.raises(ScenarioError, match=r"client\.augment"):
         build(IMAGES, POSES, task__move_targets=True, **crops)

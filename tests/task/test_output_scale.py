@@ -219,15 +219,13 @@ def test_a_right_model_gets_its_outputs_and_no_warning(y, network, task, meaning
         (ILL, "linear", {"loss": "torch.nn:NLLLoss"}, "cross_entropy"),
         (ILL, "linear", {"loss": "torch.nn:NLLLoss"}, "the loss torch.nn:NLLLoss"),
         (ILL, "linear", {"loss": calls_nll}, "LogSoftmax"),
-        (FLAGS, model(2, "sigmoid"), {"loss": of_probabilities, "output_scale": "logits"}, "sigmoid"),
         (COUNTS, model(1, "softplus"), {"loss": "torch.nn:PoissonNLLLoss"}, "log_input"),
         (FLAGS, model(2), {"loss": "torch.nn:CrossEntropyLoss"}, "bce"),
     ],
 )
-def test_outputs_that_contradict_the_loss_get_a_warning_with_the_remedy(y, network, task, remedy, caplog):
-    text = warn(caplog, y, model=network, task=task)
-    assert text.count("task.loss: warning") == 1
-    assert remedy in text
+def test_outputs_that_contradict_the_loss_are_refused_with_the_remedy(y, network, task, remedy):
+    with pytest.raises(ScenarioError, match=f"task.loss.*{remedy}"):
+        build(ROWS, y, model=network, task=task)
 
 
 @pytest.mark.parametrize(

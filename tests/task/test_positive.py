@@ -39,7 +39,7 @@ def test_the_loss_the_metrics_and_predict_follow_the_positive_class(loss, tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("rare", "common", "task", "warns"),
+    ("rare", "common", "task", "is_refused"),
     [
         ("fraud", "legit", {"metrics": ["f1_binary"]}, True),
         ("fraud", "legit", {"loss": WEIGHTED}, True),
@@ -47,18 +47,17 @@ def test_the_loss_the_metrics_and_predict_follow_the_positive_class(loss, tmp_pa
         ("fraud", "legit", {"loss": "bce", "metrics": ["f1"]}, True),
         ("fraud", "legit", {"score": "recall"}, True),
         ("fraud", "legit", {"metrics": ["f1", "f1_macro", "balanced_accuracy"]}, False),
-        ("theft", "legit", {"loss": WEIGHTED, "metrics": ["f1_binary"]}, False),
+        ("theft", "legit", {"loss": WEIGHTED, "metrics": ["f1_binary"]}, True),
+        ("theft", "no theft", {"loss": WEIGHTED, "metrics": ["f1_binary"]}, False),
     ],
 )
-def test_a_run_names_its_positive_class_and_doubts_the_larger_one(rare, common, task, warns, tmp_path):
-    choice = build_experiment(from_dict(describe(tmp_path, make_payments(rare, common), task=task))).task_choice
-    assert f"positive class {max(rare, common)}" in choice.describe()
-    assert [key for key, _ in choice.find_warnings()] == ["task.positive"] * warns
-
-
-def test_the_warning_reaches_the_user(tmp_path, caplog):
-    fedsim.run(describe(tmp_path, make_payments(), task={"loss": WEIGHTED}), out=tmp_path / "run")
-    assert sum("task.positive" in text for text in caplog.messages) == 1
+def test_a_run_names_its_positive_class_or_asks_for_it(rare, common, task, is_refused, tmp_path):
+    scenario = from_dict(describe(tmp_path, make_payments(rare, common), task=task))
+    if is_refused:
+        with pytest.raises(ScenarioError, match=f"task.positive: '{rare}'"):
+            build_experiment(scenario)
+    else:
+        assert f"positive class {max(rare, common)}" in build_experiment(scenario).task_choice.describe()
 
 
 @pytest.mark.parametrize("task", [{}, {"loss": WEIGHTED}], ids=str)

@@ -59,11 +59,12 @@ def test_macro_averages_equal_the_default_call_of_scikit_learn(has_labels):
     # Class 1 is never predicted, class 2 is only predicted, and class 3 is neither seen nor predicted.
     y, predicted = np.array([0, 0, 0, 1]), np.array([0, 0, 2, 0])
     logits = torch.tensor(2 * np.eye(4)[predicted] - 1)
+    due = precision_recall_fscore_support(y, predicted, average="macro")[:2]
     if has_labels:
-        y, predicted = np.eye(4)[y], np.eye(4)[predicted]
+        y = np.eye(4)[y]
     metrics = map(find_builtin_metric, ["precision", "recall"])
     values = [metric.value(metric.measure(logits, torch.tensor(y))) for metric in metrics]
-    assert values == pytest.approx(precision_recall_fscore_support(y, predicted, average="macro")[:2])
+    assert values == pytest.approx(due)
 
 
 def test_average_precision_of_outputs_that_are_not_numbers_is_undefined():
@@ -86,7 +87,10 @@ def test_a_metric_of_ones_own_keeps_its_name_and_its_direction(tmp_path, monkeyp
 
 def test_a_hook_that_returns_such_a_name_does_not_become_the_main_metric(tmp_path):
     (tmp_path / "hook.py").write_text("def own(server, test):\n    return {'test_balanced_accuracy': 60.0}\n", "utf-8")
-    keys = {"task": {"metrics": ["f1_macro", "recall"]}, "evaluate": {"hooks": [f"{tmp_path / 'hook.py'}:own"]}}
+    keys = {
+        "task": {"metrics": ["f1_macro", "recall"], "positive": "fraud"},
+        "evaluate": {"hooks": [f"{tmp_path / 'hook.py'}:own"]},
+    }
     run = fedsim.run(describe(tmp_path, make_payments(), **keys), out=tmp_path / "run")
     assert run.final["test_balanced_accuracy"] == 60
     assert choose_main_metric([run.summary]) == "test_f1_macro"

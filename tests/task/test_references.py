@@ -133,8 +133,8 @@ def test_cox_and_c_index_equal_scikit_survival(count, levels):
 
 
 @pytest.mark.parametrize("name", ["f1", "f1_macro"])
-def test_f1_leaves_out_a_label_without_known_targets(name):
+def test_f1_leaves_out_a_label_without_positives(name):
     y = torch.tensor([[1, 0, -100], [0, 0, -100]])
-    expected = f1_score(y[:, :2], y[:, :2], average="macro", zero_division=0)
+    expected = f1_score(y[:, :2], y[:, :2], average="macro", zero_division=np.nan)
     y[0, 1] = -100
     assert score(find_builtin_metric(name), Bce(), TargetSpec((3,), 2, has_masked_targets=True), y - 0.5, y) == expected

@@ -9,7 +9,7 @@ from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.kernels.data_loading import create_example_source, load_client_examples
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict
-from tests.task.helpers import IMAGES, build, find_warnings, make_scenario, train
+from tests.task.helpers import IMAGES, build, find_refusal, make_scenario, train
 
 LABELS = IMAGES.argmax(1)
 BINARY = (IMAGES[:, :1] > 0).astype("f")
@@ -59,10 +59,13 @@ def test_a_perfect_segmentation_scores_one(tmp_path):
 
 @pytest.mark.parametrize("channels", [3, 8])
 def test_classes_last_keep_their_loss_and_metrics(channels):
-    experiment = build(IMAGES, LABELS, model__last=True, model__channels=channels)
+    keys = {"model__last": True, "model__channels": channels}
+    if channels == 8:
+        assert "task.class_axis" in find_refusal(IMAGES, LABELS, **keys)
+        keys["task__class_axis"] = -1
+    experiment = build(IMAGES, LABELS, **keys)
     assert experiment.task.loss.kind == "token_cross_entropy"
     assert experiment.task.metric_names == ("accuracy", "perplexity")
-    assert list(dict(experiment.task_choice.find_warnings())) == ["task.class_axis"] * (channels == 8)
 
 
 @pytest.mark.parametrize("lazy", [False, True])
@@ -85,8 +88,8 @@ def test_a_crop_pads_with_ignored_pixels():
     assert y[(images == source.normalized_black_pixel_value).all(1)].unique().tolist() == [-100]
 
 
-def test_flat_masks_get_a_warning_if_the_images_move():
-    assert "client.augment" in find_warnings(
+def test_flat_masks_are_refused_if_the_images_move():
+    assert "client.augment" in find_refusal(
         IMAGES, BINARY.reshape(60, -1), model__name="linear", client__augment=["flip"]
     )
 
@@ -130,5 +133,5 @@ def test_class_scores_may_have_flat_pixels(loss, tmp_path):
 @pytest.mark.parametrize("loss", [None, "dice", "cross_entropy", pixel_loss])
 @pytest.mark.parametrize(("y", "value"), [(255 * BINARY[:, 0], "256"), (with_border(LABELS), "ignore_index: 255")])
 @pytest.mark.slow
-def test_doubtful_masks_cause_a_warning_under_any_loss(loss, y, value):
-    assert value in find_warnings(IMAGES, y, task__loss=loss)["task.loss"]
+def test_doubtful_masks_are_refused_under_any_loss(loss, y, value):
+    assert value in find_refusal(IMAGES, y, task__loss=loss)

@@ -9,7 +9,7 @@ from fedsim.core import ScenarioError
 from fedsim.plugins.errors import PluginError
 from fedsim.task.losses.cox import Cox
 from fedsim.task.metrics.c_index import CIndex
-from tests.task.helpers import ROWS, build, find_warnings, train
+from tests.task.helpers import ROWS, build, find_refusal, train
 
 TARGETS = np.c_[ROWS[:, 4] < 0.5, np.ceil(20 * np.exp(0.3 * ROWS[:, 3] - ROWS[:, 0]))]
 
@@ -106,8 +106,8 @@ def test_refusals_name_the_cause(y, keys, pattern):
         build(ROWS, y, model__name=one_risk, **keys)
 
 
-def test_batches_of_one_get_a_warning():
-    assert list(find_warnings(ROWS, TARGETS, task__loss="cox", client__batch_size=1)) == ["client.batch_size"]
+def test_batches_of_one_are_refused():
+    assert "client.batch_size" in find_refusal(ROWS, TARGETS, task__loss="cox", client__batch_size=1)
 
 
 def test_a_scalar_loss_is_told_how_to_declare_itself():

@@ -1,4 +1,4 @@
-"""A run says how it reads its targets, warns about a doubtful guess, and forces no shapes."""
+"""A run says how it reads its targets, refuses a doubtful guess, and forces no shapes."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import higher_is_better
 from fedsim.task.metrics import configured_metrics
-from tests.task.helpers import IMAGES, ROWS, build, find_warnings, make_scenario, train
+from tests.task.helpers import IMAGES, ROWS, build, find_refusal, find_warnings, make_scenario, train
 
 BINARY = (ROWS[:, :3] > 0) * 1
 UNKNOWN = np.random.default_rng(2).random(BINARY.shape) < 0.2
@@ -17,10 +17,9 @@ UNCERTAIN = np.where(UNKNOWN, -1, BINARY)
 SOFT = np.where(BINARY, 0.95, 0.05)
 
 
-def test_the_first_lines_name_the_task_and_the_loss(tmp_path, capsys, caplog):
-    fedsim.run(make_scenario(ROWS, UNCERTAIN, client__lr=0.1), out=tmp_path / "run", verbose=True)
+def test_the_first_lines_name_the_task_and_the_loss(tmp_path, capsys):
+    fedsim.run(make_scenario(ROWS, SOFT, client__lr=0.1), out=tmp_path / "run", verbose=True)
     assert "regression, loss mse" in "".join(capsys.readouterr()).splitlines()[1]
-    assert "task.loss" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -29,19 +28,18 @@ def test_the_first_lines_name_the_task_and_the_loss(tmp_path, capsys, caplog):
         (UNCERTAIN, "linear", "-1"),
         (UNCERTAIN[:, 0], "linear", "-1"),
         (np.where(UNKNOWN, -1, SOFT), "linear", "-1"),
-        (SOFT, "linear", "0.05"),
+        (np.eye(3, dtype=int)[ROWS[:, :3].argmax(1)], "linear", "one-hot"),
         (np.arange(200) % 25 * 100, "linear", "2400"),
-        (np.arange(200.0) % 25, "linear-regression", "24"),
         (np.c_[BINARY[:, 0], np.exp(ROWS[:, 1])], "linear", "cox"),
     ],
 )
 @pytest.mark.slow
 def test_a_doubtful_guess_names_the_value(y, model, value):
-    assert value in find_warnings(ROWS, y, model__name=model)["task.loss"]
+    assert value in find_refusal(ROWS, y, model__name=model)
     assert not find_warnings(ROWS, y, model__name=model, task__loss="mse")
 
 
-@pytest.mark.parametrize("y", [BINARY, 2 * BINARY[:, 0] - 1, ROWS, ROWS.argmax(1), np.abs(ROWS[:, 0]) / 9])
+@pytest.mark.parametrize("y", [BINARY, SOFT, 2 * BINARY[:, 0] - 1, ROWS, ROWS.argmax(1), np.abs(ROWS[:, 0]) / 9])
 def test_ordinary_targets_get_no_warning(y):
     assert not find_warnings(ROWS, y)
 

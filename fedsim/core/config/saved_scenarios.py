@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from fedsim.core.behaviors import OLDEST_FORMAT, Behaviors
+from fedsim.core.errors import ScenarioError
 
 _accepted: ContextVar[bool] = ContextVar("accepted", default=False)
 _first_format: ContextVar[int | None] = ContextVar("first_format", default=None)
@@ -30,6 +31,12 @@ def loading_saved_scenario(*, old_release: bool = False, first_format: int | Non
 def is_loading_saved_scenario() -> bool:
     """Return whether the scenario being read belongs to an existing run."""
     return _accepted.get()
+
+
+def refuse_new_run(problem: str) -> None:
+    """Raise ScenarioError for an ambiguous input, unless a stored run has already taken the usual reading."""
+    if not is_loading_saved_scenario():
+        raise ScenarioError(problem)
 
 
 def get_first_format() -> int | None:

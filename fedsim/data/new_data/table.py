@@ -240,7 +240,8 @@ class _NewTable:
         features = [FeatureColumn(one.name, one.values[rows], one.categories) for one in self.features]
         if recordings is not None and (fills := self.record.get("client_fills")):
             features = [fill_gaps(one, recordings[rows], owners, fills[one.name]) for one in features]
-        x = apply_encodings(features, self.encodings) / np.float32(self.record["divide_by"])
+        dtype = np.float64 if self.record.get("scales_in_float64") else np.float32
+        x = apply_encodings(features, self.encodings, dtype) / np.float32(self.record["divide_by"])
         if self.record["mean"] is not None:
             apply_scale(x, self.record, owners)
-        return np.ascontiguousarray(x)
+        return np.ascontiguousarray(x, np.float32)

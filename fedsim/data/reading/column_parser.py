@@ -1,10 +1,8 @@
-"""Interpret the columns of a data table as features, label and client ids, and warn about likely mistakes."""
+"""Interpret the columns of a data table as features, label and client ids, and refuse ambiguous ones."""
 
 from __future__ import annotations
 
 import re
-import unicodedata
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -16,10 +14,11 @@ import numpy as np
 
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import IGNORE_INDEX
-from fedsim.core.wording import MAX_LISTED_NAMES, join_names_for_message
+from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
 from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_row_id
+from fedsim.data.reading.similar_labels import PLACEHOLDERS, group_similar_names
 from fedsim.data.reading.table_codes import blank_codes, find_likely_codes
 from fedsim.data.reading.table_columns import (
     MAX_CATEGORIES,
@@ -36,6 +35,7 @@ from fedsim.data.reading.table_columns import (
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
+from fedsim.data.reading.table_scaling import is_damaged_by_float32
 from fedsim.data.reading.table_times import find_time_column, looks_like_times, quote_time, read_times
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
@@ -62,6 +62,7 @@ class TableParser:
     is_forecast : whether the labels lie after the inputs, and so may be features too.
     keeps_unlabeled_rows : whether a row without a label remains, as an input of windows.
     allows_unknown_targets : whether a row remains if only some of its labels are missing.
+    scaling : whether the features will be standardized, over all rows or by client.
     """
 
     files: Sequence[TableFile]
@@ -69,7 +70,7 @@ class TableParser:
     client: str | None
     features: tuple[str, ...] | Literal["all"] | None
     missing: MissingValuePolicy
-    rename_labels: Mapping[str, LabelValue]
+    rename_labels: Mapping[str, LabelValue] | None
     texts: Mapping[str, str] = field(default_factory=dict)
     time: TimeOptions | None = None
     is_forecast: bool = False
@@ -78,6 +79,8 @@ class TableParser:
     exclude: Sequence[str] = ()
     has_one_hot_label: bool = False
     allows_unknown_targets: bool = False
+    scaling: Literal["channel", "client"] | None = None
+    _owners: Vector | None = None
     _warnings: list[tuple[str, str]] = field(default_factory=list)
     _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
     _average: Callable[[Vector], Vector] | None = None
@@ -102,6 +105,8 @@ class TableParser:
             if label.texts is None:
                 self._note_likely_codes(label)
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
+        if client is not None and self.scaling == "client":
+            self._owners = client.values
         options = self.time or TimeOptions()
         time_indices = [find_column(main, name, "time") for name in options.columns]
         recording_index = None if options.recording is None else find_column(main, options.recording, "recording")
@@ -111,7 +116,7 @@ class TableParser:
             labels = [_average_label(label, order) for label in labels]
         features, dropped = self._parse_inputs(label_indices, client_index, {*time_indices, recording_index})
         features = self._leave_out_label_columns(features, labels[0], [main.names[index] for index in label_indices])
-        self._warn_about_likely_codes()
+        self._reject_likely_codes()
         sorted_by = None
         if not time_indices:
             numbers = {feature.name for feature in features if feature.categories is None or self.texts}
@@ -215,8 +220,10 @@ class TableParser:
         self._written_time = " ".join(column.cells.take([0])[0] for column in columns)
         order = order_rows(times, recordings, options)
         self._check_repeats(order, options, columns, doubt)
-        if doubt is not None:
+        if doubt is not None and reading.is_favored:
             self._warnings.append(("time", doubt))
+        elif doubt is not None:
+            _refuse("time", doubt)
         if is_test.any():
             latest = np.full(devices.max() + 1, -np.inf)
             np.maximum.at(latest, devices[~is_test], times[~is_test])
@@ -283,13 +290,16 @@ class TableParser:
             for code in find_likely_codes(column.values):
                 self._likely_codes.setdefault(code, {})[repr(column.name)] = None
 
-    def _warn_about_likely_codes(self) -> None:
-        for code, names in list(self._likely_codes.items())[:MAX_LISTED_NAMES]:
-            problem = f"{code:.15g} recurs far outside all other values of {join_names_for_message(names)}"
-            advice = "if it marks a missing reading, add this number to `missing_values`"
-            if self.missing_values is None:
-                advice += f", as in `missing_values: [{code:.15g}]`; `missing_values: []` says that there are no codes"
-            self._warnings.append(("missing_values", f"{problem}; {advice}"))
+    def _reject_likely_codes(self) -> None:
+        if not self._likely_codes:
+            return
+        codes = ", ".join(f"{code:.15g}" for code in self._likely_codes)
+        names = join_names_for_message({name: None for names in self._likely_codes.values() for name in names})
+        problem = f"{codes} recurs far outside all other values of {names}"
+        if self.missing_values is None:
+            advice = f"set `missing_values: [{codes}]` if that marks a missing reading, or `missing_values: []`"
+            raise ColumnError("missing_values", f"{problem}; {advice}")
+        self._warnings.append(("missing_values", f"{problem}; add it to this list if it marks a missing reading"))
 
     def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:
         main, *others = self.files
@@ -473,12 +483,14 @@ class TableParser:
         present = column.values[~np.isnan(values)]
         if not len(present):
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
-        if find_columns_imprecise_in_float32(present) and not is_loading_saved_scenario():
-            raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}")
+        if self.scaling is None and find_columns_imprecise_in_float32(present):
+            problem = f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}"
+            _refuse(key, f"{problem}, or set `data.normalize: channel`")
         self._note_likely_codes(column)
-        if self._average is not None:
-            values = self._average(column.values).astype(np.float32)
-        return FeatureColumn(column.name, values)
+        exact = column.values if self._average is None else self._average(column.values)
+        if self.scaling is not None and is_damaged_by_float32(exact, self._owners):
+            return FeatureColumn(column.name, exact)
+        return FeatureColumn(column.name, values if self._average is None else exact.astype(np.float32))
 
     def _parse_labels(self, indices: Sequence[int]) -> list[LabelColumn]:
         columns = [self._read_values(index) for index in indices]
@@ -536,7 +548,7 @@ class TableParser:
         has_decimals = np.array([bool(re.search(decimals, text)) for text in texts])
         written = np.array(texts, object)
         written_numbers = numbers.copy()
-        for old, new in self.rename_labels.items():
+        for old, new in (self.rename_labels or {}).items():
             matches = (written == strip_and_normalize_unicode(old)) | (
                 written_numbers == float(normalize_number_text(old, "point") or "nan")
             )
@@ -549,6 +561,7 @@ class TableParser:
                 is_text[index] = isinstance(new, str) and bool(new)
         if not is_text.any() and not np.isnan(numbers).all():
             return LabelColumn(column.name, numbers[codes], None, bool(has_decimals.any()))
+        texts = self._drop_final_periods(texts)
         classes, values = _encode_categories(texts, codes)
         if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
             row = int(is_text[codes].argmax())
@@ -556,21 +569,46 @@ class TableParser:
             problem = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row_location(row)}"
             if not has_few_distinct_values(len(classes), len(codes)):
                 raise ColumnError("label", f"{problem}; correct the cell, or add it to `missing_values`")
-            self._warnings.append(("label", f"{problem}, so each value is a class"))
+            if self.rename_labels is None:
+                advice = "add it to `missing_values`, or set `rename_labels: {}` to make each value a class"
+                _refuse("label", f"{problem}; correct the cell, {advice}")
         if has_mostly_distinct_values(len(classes), len(codes)):
             problem = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
             advice = "choose a column of classes, or write numbers without units"
             raise ColumnError("label", f"{problem}, such as {classes[0][:40]!r}; {advice}")
-        for placeholder in ("?", "NA"):  # UCI's tables and R write these for a missing value.
-            if placeholder in classes:
-                advice = f"`rename_labels: {{{placeholder!r}: ''}}` makes it a missing value"
-                self._warnings.append(("label", f"{placeholder!r} is a class; {advice}"))
-        self._warn_about_near_duplicate_categories("label", "labels", classes, "`data.rename_labels` merges them")
+        self._reject_doubtful_classes(classes)
         if np.count_nonzero(values == values[-1]) == 1:  # "Average" may be a class, unless it only ends the table.
             self._warn_about_summary_rows(
                 "label", [classes[int(values[-1])]], np.where(values == values[-1], 0, np.nan)
             )
         return LabelColumn(column.name, values, classes)
+
+    def _is_confirmed(self, label: str) -> bool:
+        """Return whether `rename_labels` has the last word on a label: it names the label, or is empty."""
+        if self.rename_labels is None:
+            return False
+        named = {strip_and_normalize_unicode(str(name)) for pair in self.rename_labels.items() for name in pair}
+        return not named or label in named
+
+    def _drop_final_periods(self, texts: list[str]) -> list[str]:
+        known = set(texts) - {""}
+        merged = [text for text in texts if text.endswith(".") and text[:-1] in known and not self._is_confirmed(text)]
+        if merged:
+            problem = f"labels such as {merged[0]!r} are read without their final period"
+            self._warnings.append(("rename_labels", f"{problem}; `rename_labels: {{}}` keeps them apart"))
+        return [text[:-1] if text in merged else text for text in texts]
+
+    def _reject_doubtful_classes(self, classes: Sequence[str]) -> None:
+        for name in PLACEHOLDERS:
+            if name in classes and not self._is_confirmed(name):
+                advice = f"write {{{name!r}: ''}} to make it a missing value, or {{{name!r}: {name!r}}} for a class"
+                _refuse("rename_labels", f"the label {name!r} may mean unknown; {advice}")
+        for group in group_similar_names(classes):
+            if not all(map(self._is_confirmed, group)):
+                first, second = map(repr, group[:2])
+                advice = f"write {{{second}: {first}}} to merge them, or {{{first}: {first}, {second}: {second}}}"
+                problem = f"the labels {first} and {second} may be one class"
+                _refuse("rename_labels", f"{problem}; {advice} to keep them apart. {{}} keeps all labels as they are")
 
     def _parse_client_ids(self, column: TableColumn) -> LabelColumn:
         """Parse the column of client ids. Integers are compared as numbers, and all other ids as text."""
@@ -603,10 +641,7 @@ class TableParser:
                 return
 
     def _warn_about_near_duplicate_categories(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
-        groups = defaultdict(list)
-        for text in texts:
-            groups[unicodedata.normalize("NFKC", text).casefold().removesuffix(".")].append(text)
-        alike = [" and ".join(map(repr, group)) for group in groups.values() if len(group) > 1]
+        alike = [" and ".join(map(repr, group)) for group in group_similar_names(texts)]
         if alike:
             message = f"these {what} count as different, but differ only in case or a final period"
             self._warnings.append((key, f"{message}: {join_names_for_message(alike)}; {advice}"))
@@ -664,6 +699,12 @@ class TableParser:
             return ""
         other_policy = " and `data.missing: impute`" if self.missing == "drop" else ""
         return f"; to train a row on its known labels, set `task.ignore_index: -1`{other_policy}"
+
+
+def _refuse(key: str, problem: str) -> None:
+    """Raise ColumnError for an ambiguous table, unless a stored run has already taken the usual reading."""
+    if not is_loading_saved_scenario():
+        raise ColumnError(key, problem)
 
 
 def _describe_lost_users(client: LabelColumn | None, keep: Mask) -> str:

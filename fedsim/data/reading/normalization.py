@@ -16,6 +16,8 @@ from fedsim.data.partitioned import Features, Partitioned, standardize_features
 
 Vector = npt.NDArray[np.float64]
 
+FLOAT64_NOISE = 1e-11
+"""A relative deviation that sums in float64 can give a constant column."""
 _CHUNK_ROWS = 4096
 """The number of examples that are converted to float64 at a time."""
 
@@ -103,4 +105,5 @@ def compute_channel_statistics(x: Features, order: npt.NDArray[np.int64], diviso
     mean = sum_powers(np.zeros(channels), 1) / count
     std = np.sqrt(sum_powers(mean, 2) / count)
     # The deviation of a constant channel is only rounding error.
-    return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)
+    noise = FLOAT64_NOISE if x.dtype == np.float64 else np.finfo(np.float32).eps
+    return mean, np.where(std > noise * np.abs(mean), std, 1.0)

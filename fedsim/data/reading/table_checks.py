@@ -15,14 +15,12 @@ from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.indices import find_indices
 from fedsim.data.reading.table_columns import (
-    MAX_NUMERIC_CATEGORIES,
     ColumnError,
     ParsedTable,
-    has_mostly_distinct_values,
 )
 from fedsim.data.reading.table_encoding import describe_untrained_features, drop_untrained_features
 from fedsim.data.reading.table_folder import TABLE_SUFFIX
-from fedsim.data.reading.table_loading import create_cutter, predicts_numbers, split_table
+from fedsim.data.reading.table_loading import create_cutter, split_table
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import (
     carries_readings,
@@ -186,13 +184,6 @@ def find_table_warnings(
             yield from _find_window_warnings(config, table, split)
         if config.label is None or table.more_labels:
             return
-        if label.texts is None and answers is None and not predicts_numbers(config, table, answers):
-            count = len(np.unique(label.values))
-            # Class ids are nearly consecutive. Measurements, such as weights in grams, leave gaps.
-            has_gaps = count > MAX_NUMERIC_CATEGORIES and np.ptp(label.values) > 2 * count
-            if label.has_decimals or has_gaps or has_mostly_distinct_values(count, len(label.values)):
-                text = f"the {count:,} whole numbers in the column {label.name!r} are treated as classes"
-                yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
         if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
             yield from (("label", text) for text in find_target_warnings(split))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -12,6 +13,7 @@ from fedsim.tabular.numbers import Vector
 from fedsim.tabular.text_column import TextColumn
 
 _MIN_DISTINCT_VALUES = 6
+_USUAL_CODE = re.compile(r"9[9.]*[89]|8[8.]+8|255|32767|65535|2147483647|4294967295")
 
 
 def blank_codes(column: TableColumn, codes: Sequence[float | str]) -> TableColumn:
@@ -54,5 +56,7 @@ def find_likely_codes(values: Vector) -> Iterator[float]:
         # The next value may be a second code, as -999 beside -9999.
         inner = distinct[2:-2] if len(distinct) > 2 * _MIN_DISTINCT_VALUES else distinct[1:-1]
         is_only_negative = code < 0 <= others.min() and gap > 10 * np.median(np.diff(inner))
-        if gap > 3 * np.ptp(inner) or is_only_negative:
+        # A skewed column may repeat its largest value.
+        is_usual = code <= 0 or _USUAL_CODE.fullmatch(f"{code:.10g}")
+        if gap > (3 if is_usual else 100) * np.ptp(inner) or is_only_negative:
             yield code

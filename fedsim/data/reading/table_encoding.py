@@ -124,11 +124,13 @@ def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: boo
     return tuple(encodings)
 
 
-def apply_encodings(features: Sequence[FeatureColumn], encodings: Sequence[ColumnEncoding]) -> npt.NDArray[np.float32]:
+def apply_encodings(
+    features: Sequence[FeatureColumn], encodings: Sequence[ColumnEncoding], dtype: npt.DTypeLike = np.float32
+) -> npt.NDArray[Any]:
     """Return the matrix of inputs. Categories are matched by name, and an unknown one is encoded as all zeros."""
     width = sum(1 if encoding.categories is None else len(encoding.categories) for encoding in encodings)
     # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
-    x = np.empty((len(features[0].values), width), np.float32, order="F")
+    x = np.empty((len(features[0].values), width), dtype, order="F")
     inputs = iter(x.T)
     for feature, encoding in zip(features, encodings, strict=True):
         values = feature.values

@@ -57,6 +57,7 @@ from fedsim.data.reading.table_scaling import (
     apply_scale,
     find_owners,
     fit_scale,
+    is_damaged_by_float32,
     list_test_rows,
     list_training_rows,
     require_owned_test_rows,
@@ -108,11 +109,15 @@ def load_table(
         details["label_columns"] = table.label_columns
     if carries_readings(config):
         features, details["client_fills"] = _fill_gaps(config, table, split, features)
-    x = apply_encodings(features, encodings)
+    # The parser keeps a column in float64 only if it must be scaled before it is rounded.
+    is_precise = any(feature.values.dtype == np.float64 for feature in table.features)
+    if is_precise:
+        details["scales_in_float64"] = True
+    x = apply_encodings(features, encodings, np.float64 if is_precise else np.float32)
     names = tuple(column.name for column in table.labels)
     label = names if table.more_labels else names[0]
     encoded = EncodedTable(**vars(split), label=label, encodings=encodings, client_ids=ids, details=details)
-    if config.window is not None or config.scale_label or config.normalise == "client":
+    if config.window is not None or config.scale_label or config.normalise == "client" or is_precise:
         return _scale_and_cut(config, encoded, table, np.ascontiguousarray(x))
     assert split.test is not None, "`partition_arrays` always holds out a test set"
     divisor = config.divide_by or 1.0
@@ -134,11 +139,15 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
     test_rows = list_test_rows(split)
     y: Array = np.resize(split.y, (len(x), *split.target_shape))
     y[test_rows] = split.test.y
+    owners = find_owners(split, len(x))
+    if config.scale_label:
+        exact = [_choose_labels(label, None, is_regression=True) for label in table.labels]
+        if any(is_damaged_by_float32(one, owners if config.normalise == "client" else None) for one in exact):
+            y = np.column_stack(exact).reshape(y.shape)
     if not table.has_target.all():
         _fill_labels(config, table, split, y.reshape(len(y), -1))
     details = split.details | {"divide_by": config.divide_by or 1.0}
     x /= np.float32(details["divide_by"])
-    owners = find_owners(split, len(x))
     training_rows = [list_fitting_rows(split)]
     if config.normalise == "client":
         require_owned_test_rows(split, owners)
@@ -152,6 +161,8 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
         has_target = table.has_target
         details["label_scale"] = fit_scale(labels, [rows[has_target[rows]] for rows in training_rows], how)
         apply_scale(labels, details["label_scale"], owners)
+        y = y.astype(np.float32, copy=False)
+    x = x.astype(np.float32, copy=False)
     split = replace(split, details=details)
     for array in (x, y):
         array.setflags(write=False)

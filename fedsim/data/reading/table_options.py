@@ -79,10 +79,12 @@ class TableOptions(DatasetConfig):
     category. A client without any reading gets that of all clients, with a warning. The rows of `test_path` are
     recordings of their own."""
     missing_values: tuple[float | str, ...] | None = field(default=None, metadata=ADDED_LATER)
-    """Codes that mean a missing feature or label, such as `[-200, ERR]`. `[]` turns off the warning about likely
-    codes."""
+    """Codes that mean a missing feature or label, such as `[-200, ERR]`. It is required if a number recurs far
+    outside all others. `[]` says that there are no codes."""
     rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=ADDED_LATER)
-    """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class."""
+    """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class.
+    By default, a label loses a final period if it also occurs without one. This key is required for `?`, `NA` and
+    labels that differ only in case. `{}` keeps all labels as they are."""
     columns: tuple[str, ...] = field(default=(), metadata=ADDED_LATER)
     """The names of all columns of a file without a header."""
     decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
@@ -124,7 +126,7 @@ class TableOptions(DatasetConfig):
     """The format of `time` in the codes of `strptime`, such as "%d/%m/%Y", if it is ambiguous or unusual. Spaces
     separate several columns. `number` reads plain numbers. The format may leave out the time of day. fedsim asks for
     this key if the day and the month can be swapped in all rows. If a less common reading fits too, as for `23-01-31`
-    or `31012023`, it looks at the order of the rows, and warns unless that confirms the common one. It also warns if
+    or `31012023`, it looks at the order of the rows, and asks unless that confirms the common one. It also asks if
     numbers rise and then jump back, as a day of the year does, or if a 12-hour clock lacks AM and PM. It stops if times
     of day pass midnight, or dates without a year pass New Year."""
     repeated_times: RepeatedTimes = field(default="auto", metadata=ADDED_LATER)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
+from typing import Literal
 
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
@@ -52,7 +53,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         id_column,
         features,
         config.missing,
-        config.rename_labels or {},
+        config.rename_labels,
         config.text_columns,
         time if is_series(config) else None,
         is_forecast(config),
@@ -61,6 +62,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         list_excluded(config),
         has_one_hot_label(config),
         allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or texts),
+        _choose_scaling(config),
     )
     hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in paths for path in members[key]]
     identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario()))
@@ -88,6 +90,12 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
                 raise ColumnError("partition.column", error.message) from None
             raise
     return table
+
+
+def _choose_scaling(config: TableOptions) -> Literal["channel", "client"] | None:
+    if config.normalise is None:
+        return None
+    return "client" if config.normalise == "client" else "channel"
 
 
 def uncache_if_large(table: ParsedTable) -> None:

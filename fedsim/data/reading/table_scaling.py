@@ -9,10 +9,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.normalization import ChannelStatistics, compute_channel_statistics
+from fedsim.data.reading.normalization import FLOAT64_NOISE, ChannelStatistics, compute_channel_statistics
 from fedsim.data.reading.table_columns import ColumnError, Ints
 
 Array = npt.NDArray[Any]
+
+_MAX_ROUNDING = 1e-3
+"""The largest rounding error of a column, in standard deviations, that does no harm."""
 
 
 def list_test_rows(split: Partitioned) -> Ints:
@@ -26,6 +29,29 @@ def list_training_rows(split: Partitioned) -> list[Ints]:
     return np.split(split.order, split.offsets[1:-1])
 
 
+def is_damaged_by_float32(values: Array, owners: Array | None = None) -> bool:
+    """Return whether rounding would blur a column's variation, or that within one of the clients in `owners`.
+
+    >>> readings = np.array([0.1, 0.2, 3e8 + 0.1, 3e8 + 0.2])
+    >>> is_damaged_by_float32(readings), is_damaged_by_float32(readings, np.array([0, 0, 1, 1]))
+    (False, True)
+    """
+    if owners is None:
+        owners = np.zeros(len(values))
+    values = values[: len(owners)]
+    is_known = ~np.isnan(values) & (owners >= 0)
+    values = values[is_known]
+    errors = values - values.astype(np.float32)
+    if not errors.any():
+        return False
+    groups = owners[is_known].astype(np.int64)
+    counts = np.maximum(np.bincount(groups), 1)
+    mean = np.bincount(groups, values) / counts
+    std = np.sqrt(np.bincount(groups, (values - mean[groups]) ** 2) / counts)
+    error = np.sqrt(np.bincount(groups, errors**2) / counts)
+    return bool(((error > _MAX_ROUNDING * std) & (std > FLOAT64_NOISE * np.abs(mean))).any())
+
+
 def fit_scale(values: Array, training_rows: Sequence[Ints], how: ChannelStatistics | str) -> dict[str, Any]:
     """Return the `mean` and the `std` of each column as lists, which `how="client"` gives for each client."""
     if isinstance(how, ChannelStatistics):
@@ -34,13 +60,13 @@ def fit_scale(values: Array, training_rows: Sequence[Ints], how: ChannelStatisti
         statistics = np.stack([compute_channel_statistics(values, rows, 1.0) for rows in training_rows], 1)
     else:
         statistics = np.array(compute_channel_statistics(values, np.concatenate(training_rows), 1.0))
-    mean, std = statistics.astype(np.float32).tolist()
+    mean, std = statistics.astype(values.dtype).tolist()
     return {"mean": mean, "std": std}
 
 
 def apply_scale(values: Array, scale: Mapping[str, Any], owners: Ints) -> None:
     """Standardize `values` (rows, columns) in place. `owners` are the rows' clients."""
-    mean, std = np.array([scale["mean"], scale["std"]], np.float32)
+    mean, std = np.array([scale["mean"], scale["std"]], values.dtype)
     clients = owners if mean.ndim == 2 else ...
     for index, column in enumerate(values.T):
         column -= mean[clients, index]

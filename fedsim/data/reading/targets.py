@@ -188,8 +188,8 @@ def list_target_arrays(data: Partitioned) -> list[Array]:
     return [part.values if isinstance(part, LazyMasks) else part for part in parts]
 
 
-def find_target_warnings(data: Partitioned, *, takes_one_hot: bool = False) -> Iterator[str]:
-    """Yield a warning for test labels that never occur in training, and for targets that look one-hot encoded."""
+def find_target_warnings(data: Partitioned) -> Iterator[str]:
+    """Yield a warning for test labels that never occur in training."""
     if not data.num_classes or data.y.ndim > 2:
         return
     train = data.y[data.order]
@@ -200,12 +200,6 @@ def find_target_warnings(data: Partitioned, *, takes_one_hot: bool = False) -> I
             names = [int(name) if isinstance(name, float) else name for name in names]
             shown = ", ".join(map(repr, names[:12])) + (f" and {len(names) - 12:,} more" if len(names) > 12 else "")
             yield f"these test labels never occur in training: {shown}"
-    are_binary_rows = train.ndim == 2 and data.num_classes == 2 and not data.has_masked_targets
-    if are_binary_rows and not takes_one_hot and (train.sum(axis=1) == 1).all():
-        yield (
-            f"the targets look one-hot: each row has a single 1 among {train.shape[1]} columns. They are trained as "
-            "separate binary labels; for one class per example, give y.argmax(axis=1)"
-        )
 
 
 def require_binary_targets(data: Partitioned) -> None:

@@ -22,9 +22,11 @@ from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.server_examples import take_server_examples
 from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment import uplink_compression
+from fedsim.engine.experiment.ambiguities import reject_ambiguous_task
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
 from fedsim.engine.experiment.components import Experiment
+from fedsim.engine.experiment.declared_padding import ignore_declared_padding
 from fedsim.engine.experiment.model_inputs import (
     cast_features,
     check_vocabulary,
@@ -193,6 +195,7 @@ def _build_experiment_components(
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     data = convert_data_for_model(scenario, data)
     scenario = fit_recurrent_model(scenario, data)
+    data = ignore_declared_padding(scenario, data)
     try:
         return _assemble_experiment(scenario, data, inputs, branch)
     except ExtraOutputsError:
@@ -296,6 +299,7 @@ def _assemble_experiment(
     if experiment.task is not None:
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
+    reject_ambiguous_task(experiment)
     check_model_is_private(experiment)
     if experiment.uplink_compression_settings is not None:
         # Peers send the difference to their public copies.

@@ -6,11 +6,16 @@ from collections.abc import Iterator, Sequence
 
 from fedsim.core import ClientHooks, ScenarioError, TargetSpec
 from fedsim.core.needs import NEEDS, collect_needs
+from fedsim.core.outputs import Outputs
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment.task_choice import TaskChoice
+from fedsim.models.modules import random_generators
 from fedsim.scenario import Scenario
 from fedsim.scenario.client_hooks import list_all_hooks
+from fedsim.task import LearningTask
 from fedsim.task.last_layer import adds_up_to_one
+from fedsim.task.least_loss import is_least_elsewhere
+from fedsim.task.outputs import find_declared_scale
 from fedsim.task.pytorch_losses import find_pytorch_loss
 from fedsim.task.scale_check import explain_contradiction
 from fedsim.task.scoring import is_built_in
@@ -38,21 +43,40 @@ def check_outputs(choice: TaskChoice) -> None:
             raise ScenarioError(f"{key}: {text}; remove the model's last softmax, and use cross_entropy")
 
 
-def find_output_warnings(choice: TaskChoice) -> Iterator[tuple[str, str]]:
-    """Yield (scenario key, warning) for outputs that train, but not as the user is likely to expect."""
-    if text := _explain_contradiction(choice):
-        yield "task.loss", text
-    if choice.outputs.meaning == "distribution" and not _has_distributions(choice):
+def find_output_problems(choice: TaskChoice) -> Iterator[tuple[str, str]]:
+    """Yield (scenario key, problem) for outputs that would train, but get wrong scores."""
+    given = choice.scenario.task or LearningTask()
+    if given.output_scale is None and (text := _explain_contradiction(choice)):
+        yield "task.loss", f"{text}. To train it as it is, set `task.output_scale: {choice.outputs.scale}`"
+    if given.output_scale is None and _hides_scale(choice):
+        text = f"is required, because the loss {choice.loss.kind} is not least where the outputs equal the targets"
+        yield "task.output_scale", f"{text}; write `log` if they are logarithms, or `linear` to score them as they are"
+    if given.metrics is None and choice.outputs.meaning == "distribution" and not _has_distributions(choice):
         text = "reads each target as the probabilities of classes, but they do not add up to 1"
-        yield "task.loss", f"{text}, and accuracy counts only the largest; for several labels, use bce"
+        yield "task.loss", f"{text}; for several labels, use bce, or list `task.metrics` to keep this loss"
+    for key, name, method in _list_logit_readers(choice.scenario):
+        if _scales_logits(method) and choice.trial.find_last_layer(choice.loss) == "log_softmax":
+            cause = f"{name} scales logits, but the model ends in log_softmax, so it would raise the missing classes"
+            yield key, f"{cause}; remove the log_softmax, and use cross_entropy"
+
+
+def find_output_warnings(choice: TaskChoice) -> Iterator[tuple[str, str]]:
+    """Yield (scenario key, warning) for metrics that say little about a loss."""
     pytorch = find_pytorch_loss(choice.loss)
     if pytorch is not None and pytorch.takes_signs and any(map(is_built_in, choice.task.metrics or ())):
         text = f"{choice.loss.kind} takes the labels -1 and 1, so errors such as mse do not show how well it classifies"
         yield "task.metrics", f"{text}; list a metric of your own, or use bce with the labels 0 and 1"
-    for key, name, method in _list_logit_readers(choice.scenario):
-        if _scales_logits(method) and choice.trial.find_last_layer(choice.loss) == "log_softmax":
-            cause = f"{name} scales logits, but the model ends in log_softmax, so it raises the missing classes"
-            yield key, f"{cause}; remove the log_softmax, and use cross_entropy"
+
+
+def _hides_scale(choice: TaskChoice) -> bool:
+    """Return whether built-in metrics would compare outputs with targets that a user's loss wants them to miss."""
+    if find_declared_scale(choice.loss) is not None or choice.outputs != Outputs("numbers", "linear"):
+        return False
+    output = choice.run_model(choice.loss)
+    if output is None or not any(map(is_built_in, choice.task.metrics or ())):
+        return False
+    with random_generators.restoring_generators(output.device):
+        return is_least_elsewhere(choice.loss, choice.trial.sampled_targets, output.shape[1:])
 
 
 def _explain_contradiction(choice: TaskChoice) -> str | None:

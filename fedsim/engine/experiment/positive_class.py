@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -18,6 +19,19 @@ from fedsim.task.metrics.f1_binary import F1Binary
 from fedsim.task.metrics.precision import Precision
 from fedsim.task.metrics.recall import Recall
 from fedsim.task.pytorch_losses import find_pytorch_loss
+
+_USUAL_PAIRS = {
+    ("0", "1"),
+    ("-1", "1"),
+    ("absent", "present"),
+    ("f", "t"),
+    ("false", "true"),
+    ("n", "y"),
+    ("neg", "pos"),
+    ("negative", "positive"),
+    ("no", "yes"),
+    ("off", "on"),
+}
 
 
 def has_two_classes(data: ClientData) -> bool:
@@ -76,7 +90,7 @@ def list_one_sided_metrics(task: LearningTask, outputs: Outputs) -> list[str]:
 
 
 def find_doubtful_positive(task: LearningTask, outputs: Outputs, data: ClientData) -> Iterator[tuple[str, str]]:
-    """Yield a warning if the alphabet made the larger class positive, and a score or a weight depends on that."""
+    """Yield a problem if only the alphabet made a class positive, and a score or a weight depends on that."""
     if task.positive is not None or not has_two_classes(data):
         return
     negative, positive = list_classes(data)
@@ -84,13 +98,16 @@ def find_doubtful_positive(task: LearningTask, outputs: Outputs, data: ClientDat
     pytorch = find_pytorch_loss(task.loss)
     if getattr(task.loss if pytorch is None else pytorch.module, "pos_weight", None) is not None:
         users.append("pos_weight")
-    if not users or not isinstance(positive, str) or positive < negative:
+    if not users or not isinstance(positive, str) or positive < negative or _is_usual_pair(negative, positive):
         return
     counts = data.label_counts().sum(axis=0)
-    if counts[1] > counts[0]:
-        yield (
-            "task.positive",
-            f"is unset, so {positive!r} is the positive class of {join_names_for_message(users)}, as the later one in "
-            f"the alphabet. It has {counts[1] / counts.sum():.0%} of the training examples; for the rare class, write "
-            f"`task.positive: {negative!r}`",
-        )
+    rare = positive if counts[1] < counts[0] else negative
+    problem = f"is required for {join_names_for_message(users)}, because {negative!r} or {positive!r} may be positive"
+    yield "task.positive", f"{problem}; for the rarer class, write `task.positive: {rare!r}`"
+
+
+def _is_usual_pair(negative: str, positive: str) -> bool:
+    negative = negative.casefold()
+    positive = positive.casefold()
+    is_negated = re.fullmatch(rf"no[nt]?[ _-]?{re.escape(positive)}", negative) is not None
+    return is_negated or (negative, positive) in _USUAL_PAIRS

@@ -1,4 +1,4 @@
-"""Warn where a score on text or on a time series would be wrong: leaks, padding, and outputs that follow the batch."""
+"""Check a task on text or on a time series for padding, copied targets, and outputs that follow the batch."""
 
 from __future__ import annotations
 
@@ -29,6 +29,8 @@ from fedsim.models.modules.restore_after_forward import add_noise_to_weights
 from fedsim.models.modules.trial_run import TRIAL_SEED, trial_run
 from fedsim.models.sequence_model import SequenceModel
 from fedsim.scenario.checks.series_warnings import Warnings, find_series_warnings
+from fedsim.task import LearningTask
+from fedsim.task.scoring import is_built_in
 
 _SEQUENCE_LAYERS = (nn.RNNBase, nn.RNNCellBase, nn.MultiheadAttention, nn.Embedding, nn.Conv1d)
 _TRIED_ROWS = 4
@@ -40,13 +42,25 @@ def find_sequence_warnings(experiment: Experiment) -> Warnings:
     data = experiment.data
     yield from _find_added_axis(experiment)
     yield from find_series_warnings(scenario, data)
-    # A pretrained model has checks of its own.
-    if isinstance(scenario.model, HuggingFace):
-        return
-    if any(isinstance(part, _SEQUENCE_LAYERS) for part in experiment.trainer.module.modules()) or _has_tokens(data):
+    if _has_sequences(experiment):
+        yield from _Trial(experiment).find_padding_in_outputs()
+
+
+def find_sequence_problems(experiment: Experiment) -> Warnings:
+    """Yield (scenario key, problem) for what would make the scores wrong."""
+    if _has_sequences(experiment):
         trial = _Trial(experiment)
-        yield from trial.find_wrong_targets()
-        yield from trial.find_wrong_outputs()
+        yield from trial.find_counted_padding()
+        yield from trial.find_copied_targets()
+        yield from trial.find_mixed_examples()
+
+
+def _has_sequences(experiment: Experiment) -> bool:
+    # A pretrained model has checks of its own.
+    if isinstance(experiment.scenario.model, HuggingFace):
+        return False
+    parts = experiment.trainer.module.modules()
+    return any(isinstance(part, _SEQUENCE_LAYERS) for part in parts) or _has_tokens(experiment.data)
 
 
 def _find_added_axis(experiment: Experiment) -> Warnings:
@@ -82,6 +96,7 @@ class _Trial:
         sample = sample_examples(data)
         self._x: Array = sample.x
         self._y: Array = sample.y
+        self._task = self.experiment.scenario.task or LearningTask()
         self._fields = find_input_fields(data)
         self._layers = dict(self.experiment.trainer.module.named_modules())
         embeddings = [layer for layer in self._layers.values() if isinstance(layer, nn.Embedding)]
@@ -99,23 +114,38 @@ class _Trial:
             is_blank = ~self._x.any(axis=2)
             self._padding = mark_padding(is_blank.astype(int)) & is_blank
 
-    def find_wrong_targets(self) -> Warnings:
+    @property
+    def _has_own_scoring(self) -> bool:
+        """Whether the user's code computes the loss and all metrics, and so may shift or mask the targets."""
+        task = self.experiment.task_choice.task
+        return self.experiment.task_choice.loss.is_custom and not any(map(is_built_in, task.metrics or ()))
+
+    def find_counted_padding(self) -> Warnings:
         y = self._y
-        tokens = self._tokens
         counts = y != IGNORE_INDEX
+        if self._task.ignore_index is not None or self._has_own_scoring:
+            return
         if y.shape == self._padding.shape and (padded := self._padding & counts).any():
             values, frequencies = np.unique(y[padded], return_counts=True)
             value = values[frequencies.argmax()]
             # In a shifted row, one target lies across the edge of the padding.
             is_filler = ((y == value) & ~self._padding).sum(axis=1).max() <= 1
             advice = f"set `task.ignore_index: {value}`" if is_filler else "write -100 as their targets"
+            advice += "; if they are real targets, set `task.ignore_index: -100`"
             if y.dtype.kind == "f":
                 advice = "cut the rows to one length, or leave those steps out in a custom loss and metric"
             share = padded.sum() / counts.sum()
             if frequencies.max() > padded.sum() / 2:
-                problem = f"{100 * share:.3g}% of the targets are at padding, and count in the loss and the metrics"
+                problem = (
+                    f"{100 * share:.3g}% of the targets are at padding, and would count in the loss and the metrics"
+                )
                 yield "task.ignore_index", f"{problem}; {advice}"
-        if tokens is None or y.dtype.kind == "f" or self.experiment.data.num_classes <= 2:
+
+    def find_copied_targets(self) -> Warnings:
+        y = self._y
+        tokens = self._tokens
+        counts = y != IGNORE_INDEX
+        if tokens is None or y.dtype.kind == "f" or self.experiment.data.num_classes <= 2 or self._has_own_scoring:
             return
         inputs = tokens[:, -1] if y.ndim == 1 else tokens
         if y.shape == inputs.shape and np.array_equal(y[counts], inputs[counts]):
@@ -124,36 +154,55 @@ class _Trial:
                 "data",
                 (
                     "the targets equal the input tokens, so the model only learns to copy; to predict the next token, "
-                    f"shift them: x, y = tokens[:, :-1], {targets}"
+                    f"shift them: x, y = tokens[:, :-1], {targets}. A copy task needs your own loss and metrics"
                 ),
             )
 
-    def find_wrong_outputs(self) -> Warnings:
+    def find_mixed_examples(self) -> Warnings:
+        if self.experiment.scenario.evaluate.batch_size == 1 or self._alone is None:
+            return
+        x = self._scale(self._x[self._rows])
+        if _differ(self._alone, self._run(x)) and (remedy := self._advise_on_batches(x)):
+            name = format_model_name(self.experiment.scenario.model, self._module)
+            problem = f"the output of {name} for one example depends on the other examples in its batch"
+            yield "model", f"{problem}; {remedy}, or set `evaluate.batch_size: 1` to score each example alone"
+
+    def find_padding_in_outputs(self) -> Warnings:
         model = self.experiment.scenario.model
-        ends_in_padding = self._y.shape[:2] != self._padding.shape and self._padding[:, -1].any()
+        if self._y.shape[:2] == self._padding.shape or not self._padding[:, -1].any():
+            return
         if not isinstance(model, CustomModel):
-            if ends_in_padding and (isinstance(model, SequenceModel) or self._tokens is None):
+            if isinstance(model, SequenceModel) or self._tokens is None:
                 advice = "" if self._tokens is None else ", or use `model.name: gru` or `lstm`, which skip it"
                 yield "model.name", f"{model.name} reads a row after its padding; pad on the left{advice}"
             return
-        # Lower precision would hide the differences in rounding.
-        if any(weight.dtype != torch.float32 for weight in self.experiment.trainer.module.parameters()):
+        if self._fields is not None or self._alone is None:
             return
-        lengths = (~self._padding).sum(axis=1)
-        longest_first = np.argsort(-lengths, kind="stable")[: max(1, np.count_nonzero(lengths))]
-        rows = longest_first[np.linspace(0, len(longest_first) - 1, _TRIED_ROWS).astype(int)]
-        x = self._scale(self._x[rows])
-        alone = self._run(x[-1:])
-        if _differ(alone, self._run(x[-1:], seed=TRIAL_SEED + 1)):
-            return
-        name = format_model_name(model, self._module)
-        if _differ(alone, self._run(x)):
-            if remedy := self._advise_on_batches(x):
-                problem = f"the output of {name} for one example depends on the other examples in its batch"
-                yield "model", f"{problem}, so the scores depend on evaluate.batch_size; {remedy}"
-        elif ends_in_padding and self._fields is None and _differ(alone, self._run(x[-1:, : lengths[rows[-1]]])):
+        row = self._rows[-1]
+        x = self._scale(self._x[[row]])
+        if _differ(self._alone, self._run(x[:, : np.count_nonzero(~self._padding[row])])):
+            name = format_model_name(model, self._module)
             advice = "in `forward`, read each row at its last real step, or leave the padding out of means"
             yield "model", f"the output of {name} changes with the padding at the end of a row; {advice}"
+
+    @cached_property
+    def _rows(self) -> Array:
+        """A few rows, from the longest to the shortest."""
+        lengths = (~self._padding).sum(axis=1)
+        longest_first = np.argsort(-lengths, kind="stable")[: max(1, np.count_nonzero(lengths))]
+        return longest_first[np.linspace(0, len(longest_first) - 1, _TRIED_ROWS).astype(int)]
+
+    @cached_property
+    def _alone(self) -> Tensor | None:
+        """The output of a user's model for the shortest row alone, or None if it cannot be compared with others."""
+        if not isinstance(self.experiment.scenario.model, CustomModel):
+            return None
+        # Lower precision would hide the differences in rounding.
+        if any(weight.dtype != torch.float32 for weight in self.experiment.trainer.module.parameters()):
+            return None
+        x = self._scale(self._x[self._rows[-1:]])
+        alone = self._run(x)
+        return None if _differ(alone, self._run(x, seed=TRIAL_SEED + 1)) else alone
 
     def _advise_on_batches(self, x: Tensor) -> str | None:
         if self._fields is not None and self._fields.padded and not _differ(self._run(x[:1]), self._run(x.flip(0))):

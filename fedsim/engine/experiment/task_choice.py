@@ -5,6 +5,7 @@ The model is built here only if the targets leave a choice.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -28,6 +29,7 @@ from fedsim.data.reading.target_doubts import (
     explain_doubtful_classes,
     explain_doubtful_ignore_index,
     explain_doubtful_targets,
+    explain_soft_labels,
 )
 from fedsim.data.reading.targets import (
     convert_labels_to_regression_targets,
@@ -38,7 +40,6 @@ from fedsim.data.reading.targets import (
     require_survival_targets,
 )
 from fedsim.data.reading.token_windows import LEAF_ALPHABET
-from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.loss_options import (
@@ -57,7 +58,6 @@ from fedsim.engine.experiment.positive_class import (
 from fedsim.engine.experiment.target_maps import keep_targets_in_place
 from fedsim.models.config import CustomModel
 from fedsim.models.huggingface import HuggingFace
-from fedsim.models.linear_regression import LinearRegression
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.building import build_model
 from fedsim.models.modules.input_output_hooks import pass_on_whole_output, unpack_dict_inputs
@@ -83,6 +83,8 @@ from fedsim.task.scoring import Scorer
 from fedsim.task.shapes import ClassAxis, find_class_axes, fits_elementwise
 from fedsim.task.whole_output import takes_whole_output
 
+log = logging.getLogger(__name__)
+
 _MAX_TRIAL_VALUES = 1 << 24
 """A model is not tried with one output per element if that could give an example more values than this."""
 
@@ -93,6 +95,9 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
     if task.ignore_index is not None:
         data = mask_ignored_targets(data, task.ignore_index)
     data = mask_label_ignored_by_loss(data, task.loss)
+    if scenario.implies_regression and _has_whole_numbers(data):
+        log.warning("task.loss: note: linear-regression predicts numbers; cross_entropy makes them classes")
+        data = convert_labels_to_regression_targets(data)
     targets = TargetSpec.from_data(data)
     loss = translate_loss(task.loss or choose_default_loss(targets), targets)
     if loss.model_output_kind in ("numbers", "risk"):
@@ -115,6 +120,12 @@ def convert_targets_for_task(scenario: Scenario, data: Partitioned) -> Partition
     if can_ignore and _crops(scenario) and TargetSpec.from_data(data).pixel_axes:
         data = replace(data, ignores_padding=True)
     return _move_mask_channels(scenario, data)
+
+
+def _has_whole_numbers(data: Partitioned) -> bool:
+    are_numbers = data.values is None or data.values.dtype.kind in "iuf"
+    has_names = (data.applied_encoding or {}).get("classes") is not None
+    return are_numbers and not has_names and TargetSpec.from_data(data).kind in ("labels", "tokens")
 
 
 def _crops(scenario: Scenario) -> bool:
@@ -404,10 +415,10 @@ class TaskChoice:
             if advice := self._advise_on_token_targets():
                 raise ScenarioError(f"{error}; {advice}") from error
             if self._given.loss is not None:
-                if doubt := self._find_doubt():
+                if doubt := self._doubt_classes():
                     raise ScenarioError(f"{error}; {doubt}") from error
                 raise
-            doubt = self._find_doubt() or "set task.loss to choose another"
+            doubt = self._doubt_classes() or self._doubt_loss() or self._advise_on_loss()
             raise ScenarioError(f"{error}. task.loss is unset, so {self.loss.kind} was guessed: {doubt}") from error
 
     def _advise_on_token_targets(self) -> str | None:
@@ -479,25 +490,29 @@ class TaskChoice:
         return "multi-label classification" if self.outputs.meaning == "labels" else "token prediction"
 
     def find_warnings(self) -> Iterator[tuple[str, str]]:
-        """Yield (scenario key, warning) for each doubtful reading."""
-        task = self.task
+        """Yield (scenario key, warning) for metrics that are left out, and for an unusual mean of the loss."""
+        _ = self.task  # Choosing the metrics makes the notes.
         yield from self._notes
+        if text := self._explain_weights_per_example():
+            yield "task.loss", text
+
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (scenario key, problem) for each reading that a key must decide."""
+        task = self.task
         yield from find_doubtful_positive(task, self.outputs, self.data)
         if self.loss.couples_examples and self.scenario.client.batch_size == 1:
             yield "client.batch_size", f"is 1, so the loss {self.loss.kind} has no examples to compare; raise it"
-        if doubt := self._find_doubt():
-            yield "task.loss", f"{self.loss.kind} is a guess: {doubt}" if self._given.loss is None else doubt
-        if doubt := self._doubt_ignore_index():
+        if doubt := self._doubt_ignore_index() or self._doubt_classes():
             yield "task.ignore_index", doubt
-        if text := self._explain_weights_per_example():
-            yield "task.loss", text
+        if self._given.loss is None and (doubt := self._doubt_loss()):
+            yield "task.loss", doubt
         output = self.run_model(self.loss) if self._scorer.reads_masks and task.class_axis is None else None
         if output is not None and len(find_class_axes(output.shape, self.trial_batch[1].shape)) > 1:
-            text = f"outputs of shape {tuple(output.shape)} are read with the classes last"
-            yield "task.class_axis", f"{text}; write 1 for PyTorch's order, or -1 to confirm"
+            text = f"outputs of shape {tuple(output.shape)} may have their classes first or last"
+            yield "task.class_axis", f"{text}; write 1 for PyTorch's order, or -1 for the last axis"
         if task.class_axis is None and len(self._sequence_class_axes) > 1:
-            text = "there are as many classes as steps, and the last axis of the outputs is read as the classes"
-            yield "task.class_axis", f"{text}; write 1 for (batch, classes, time), or -1 to confirm"
+            text = "there are as many classes as steps, so either axis of the outputs may hold the classes"
+            yield "task.class_axis", f"{text}; write 1 for (batch, classes, time), or -1 for the last axis"
         if self._mover and task.move_targets is None and (doubt := self._find_doubt_about_moving()):
             yield self._mover, doubt
 
@@ -534,21 +549,23 @@ class TaskChoice:
         targets = self._targets
         confirm = "set `task.move_targets: false` if they are not maps"
         if _is_scaled(targets):
-            return f"moves the targets of shape {targets.shape} as maps of their images; {confirm}, or true if they are"
+            return f"would move the targets of shape {targets.shape} as maps of their images; {confirm}, or true if they are"
         may_be_map = len(targets.shape) > 1 or targets.size in (prod(targets.image_size), prod(targets.input_shape))
         if targets.pixel_axes or not may_be_map:
             return None
         advice = f"if they are masks, give them the images' size {targets.image_size}; {confirm}"
-        return f"moves the images but not the targets of shape {targets.shape}; {advice}"
+        return f"would move the images but not the targets of shape {targets.shape}; {advice}"
 
-    def _find_doubt(self) -> str | None:
-        if self._given.loss is not None:
-            return explain_doubtful_classes(self.data) if isinstance(self.data, Partitioned) else None
-        values = getattr(self.data, "values", None)
-        if isinstance(self.scenario.model, LinearRegression) and self._targets.kind == "labels":
-            largest = self._targets.num_classes - 1 if values is None else values[-1]
-            return f"the targets, such as {largest}, are read as classes; for regression, set `task.loss: mse`"
-        if not isinstance(self.data, Partitioned):
+    def _doubt_classes(self) -> str | None:
+        if self._given.ignore_index is not None or not isinstance(self.data, Partitioned):
             return None
-        # A table warns about its own column.
-        return explain_doubtful_targets(self.data, check_gaps=not isinstance(self.scenario.data, Table))
+        return explain_doubtful_classes(self.data)
+
+    def _doubt_loss(self) -> str | None:
+        if not isinstance(self.data, Partitioned) or self.scenario.implies_regression:
+            return None
+        return explain_doubtful_targets(self.data, fits_steps=bool(self._sequence_class_axes))
+
+    def _advise_on_loss(self) -> str:
+        advice = explain_soft_labels(self.data) if isinstance(self.data, Partitioned) else None
+        return advice or "set task.loss to choose another"

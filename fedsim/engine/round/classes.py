@@ -8,13 +8,9 @@ from math import nan
 
 import numpy as np
 
-from fedsim.clients.client_evaluation import select_client_test_data
-from fedsim.core.contracts import Ids, Vector
-from fedsim.core.data import TargetArray
+from fedsim.core.contracts import Vector
 from fedsim.core.model_input_fields import IGNORE_INDEX
-from fedsim.core.rng import Mask
 from fedsim.core.wording import join_names_for_message
-from fedsim.data import Partitioned
 from fedsim.data.class_names import list_classes
 from fedsim.data.client_labels import read_client_labels
 from fedsim.engine.experiment import Experiment
@@ -25,6 +21,7 @@ from fedsim.metrics.class_scores import CLASSES, MACRO, POSITIVES, ClassScores
 from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.metrics.validity import is_undefined
 from fedsim.participation.label_shift import compute_shift
+from fedsim.task.metrics.auroc import Auroc
 from fedsim.task.metrics.average_precision import AveragePrecision
 from fedsim.task.metrics.f1 import F1
 from fedsim.task.metrics.f1_binary import F1Binary
@@ -32,6 +29,9 @@ from fedsim.task.metrics.f1_macro import F1Macro
 from fedsim.task.metrics.precision import Precision
 from fedsim.task.metrics.rates import RateMetric
 from fedsim.task.metrics.recall import Recall
+
+_NEED_PREDICTIONS = Precision, F1, F1Binary, F1Macro
+_MAY_BE_UNDEFINED = RateMetric, AveragePrecision, *_NEED_PREDICTIONS
 
 
 @dataclass
@@ -48,11 +48,11 @@ class ReportClasses(RoundFeature):
     def after_evaluation(self, round: int, values: dict[str, float]) -> None:
         evaluation = self.loop.experiment.client_evaluation
         # Stored runs leave out a mean of other metrics that no client defines.
-        if evaluation is None or not isinstance(evaluation.evaluator.metric, RateMetric | AveragePrecision):
+        if evaluation is None or not isinstance(evaluation.evaluator.metric, _MAY_BE_UNDEFINED):
             return
         names = [f"client_{evaluation.evaluator.metric.name}_mean"]
-        # Precision can lose its value, and a view would then take an earlier one for the last.
-        if isinstance(evaluation.evaluator.metric, Precision):
+        # Such a score can lose its value, and a view would then take an earlier one for the last.
+        if isinstance(evaluation.evaluator.metric, _NEED_PREDICTIONS):
             names += [name for name in evaluation.metric_names if name in self.loop.latest_results["final"]]
         values |= {name: nan for name in names if name not in values}
 
@@ -118,50 +118,15 @@ def _find_missing_positives(experiment: Experiment) -> Iterator[tuple[str, str]]
         return
     if is_binary:
         affected = list_one_sided_metrics(task, experiment.task_choice.outputs)
-        f1_types = (F1, F1Binary, F1Macro)
-        zeros = [one.name for one in task.metrics or () if one.name in affected and type(one) in f1_types]
+        affected += [one.name for one in task.metrics or () if type(one) is Auroc]
     else:
-        affected = zeros = [one.name for one in task.metrics or () if type(one) in (F1, F1Macro, Precision, Recall)]
+        affected = [one.name for one in task.metrics or () if type(one) in (*_NEED_PREDICTIONS, Recall)]
     if not affected:
         return
-    (lacks,) = _lack_positives(data.test.y[:], np.array([0]))
+    y = data.test.y[:].reshape(len(data.test.y), -1)
+    lacks = (y != IGNORE_INDEX).any(axis=0) & ~(y == 1).any(axis=0)
     if lacks.any():
         names = list_classes(data)[is_binary:]
         missing = join_names_for_message(repr(names[k]) for k in np.flatnonzero(lacks))
-        text = f"the test set has no example of {missing}"
-        if zeros:
-            text += f"; this counts as 0 in {', '.join(zeros)}"
-        if undefined := [name for name in affected if name not in (*zeros, "precision")]:
-            text += f"; this leaves {', '.join(undefined)} undefined"
-        yield "no_positives", text
-    elif (evaluation := experiment.client_evaluation) is not None and evaluation.evaluator.metric.name in zeros:
-        clients = evaluation.evaluator.clients
-        if count := _count_clients_without_positives(experiment, clients):
-            example = "positive example" if is_binary else "positive example of some label"
-            yield (
-                "clients_without_positives",
-                f"{count:,} of {len(clients):,} scored clients have no {example}, which counts as 0 in their "
-                f"{evaluation.evaluator.metric.name} and lowers the clients' mean and worst tenth; `task.score: "
-                "average_precision` leaves such a score out",
-            )
-
-
-def _count_clients_without_positives(experiment: Experiment, clients: Ids) -> int:
-    if experiment.scenario.evaluate.shared_test:
-        return 0
-    data = select_client_test_data(experiment.data) or experiment.data
-    if not isinstance(data, Partitioned):
-        # A user's test sets need only have `num_examples` and `rows`.
-        sizes = data.num_examples
-        parts = (data.rows(np.array([client]), np.arange(sizes[client])[None]).y[0] for client in clients)
-        return sum(bool(_lack_positives(y, np.array([0])).any()) for y in parts)
-    is_scored = np.isin(np.repeat(np.arange(data.num_clients), data.num_examples), clients)
-    sizes = data.num_examples[clients]
-    return int(_lack_positives(data.y[data.order[is_scored]], np.cumsum(sizes) - sizes).any(axis=1).sum())
-
-
-def _lack_positives(y: TargetArray, starts: Ids) -> Mask:
-    """Return (parts, labels) whether a part of the examples has known targets, but no positive one."""
-    y = y.reshape(len(y), -1)
-    lacks: Mask = np.logical_or.reduceat(y != IGNORE_INDEX, starts) & ~np.logical_or.reduceat(y == 1, starts)
-    return lacks
+        scores = join_names_for_message(affected)
+        yield "no_positives", f"the test set has no example of {missing}, for which {scores} is 0 or undefined"

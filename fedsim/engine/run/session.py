@@ -222,8 +222,7 @@ class RunSession:
                 self._notice(line, kind=WARM_START)
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
-            takes_one_hot = self.experiment.task_choice.outputs.meaning == "distribution"
-            for line in find_target_warnings(data, takes_one_hot=takes_one_hot):
+            for line in find_target_warnings(data):
                 self._notice(line, kind="data")
         with self.signals.install_handlers(), ExitStack() as shutdown:
             try:

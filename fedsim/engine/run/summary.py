@@ -28,6 +28,7 @@ from fedsim.engine.run.run_description import (
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.declarations import record_declarations, record_directions
 from fedsim.metrics.forecast_summary import FORECAST
+from fedsim.metrics.main_metric import name_summary_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.models import hash_params
@@ -41,7 +42,6 @@ from fedsim.scenario.plugins import (
     list_plugins_without_source_file,
 )
 from fedsim.scenario.sections import requires_deterministic_gpu_kernels
-from fedsim.task.config import name_score
 
 
 class SessionState(Protocol):
@@ -144,7 +144,7 @@ def _describe_results(session: SessionState) -> Summary:
     if experiment.gossip_settings is None and experiment.trainer.personal_tensor_names:
         summary["personal_tensors"] = list(experiment.trainer.personal_tensor_names)
     summary["final"] = latest.get("final", {})
-    if score := name_score(experiment.task):
+    if score := name_summary_score(experiment.task):
         summary["score"] = score
     if isinstance(experiment.data, EncodedTable) and (forecast := experiment.data.describe_forecast()):
         summary[FORECAST] = forecast

@@ -104,9 +104,9 @@ class Trace(Participation):
     """The unit of times that are numbers, and of durations that have no other unit. By default, they are seconds."""
     duration_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
     """The unit of durations that are numbers. It goes before a unit in the column's name, and before `time_unit`.
-    Without a stated unit, fedsim warns if the median session is over twice the usual time from one start of a device to
-    its next, or under a thousandth of it. It warns if nearly all sessions would still end before the next if they were
-    60 times as long. It also warns if the times are whole minutes and the median session is under one, or if they are
+    Without a stated unit, fedsim asks for it if the median session is over twice the usual time from one start to
+    the next, or under a thousandth of it. It asks if nearly all sessions would still end before the next if they were
+    60 times as long. It also asks if the times are whole minutes and the median session is under one, or if they are
     whole hours and it is under ten minutes."""
     time_format: str | None = field(default=None, metadata=ADDED_LATER)
     """The format of dates, such as `"%d/%m/%Y %H:%M"`. It is needed only if they can be read in two ways."""

@@ -304,7 +304,7 @@ def _check_labels(path: Path, rows: _Rows, match: ClientMatch, advice: str) -> l
             problems.append(Problem(str(path), line, 1, "", f"{label!r} is listed twice"))
         seen.add(position)
     raise_if_file_has_problems(path, problems)
-    warn_about_reading(path, match.warning)
+    warn_about_reading(path, match.confirm(path))
     return match.positions
 
 

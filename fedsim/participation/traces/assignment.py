@@ -45,7 +45,7 @@ def match_devices(
         advice = "every client has its own device" if has_all_clients else _REMEDY
         owners[unknown] = UNKNOWN
         warn_about_reading(log.path, f"{counted}; {where}the client {example}; {advice}")
-    warn_about_reading(log.path, match.warning)
+    warn_about_reading(log.path, match.confirm(log.path))
     if isinstance(world, NamedGroupEnvironment):
         owners = np.where(owners == UNKNOWN, UNKNOWN, world.renumber(owners))
     listed = np.flatnonzero(owners != UNKNOWN)

@@ -11,6 +11,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputFile, hash_input_file
+from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.doubts import describe_silence
 from fedsim.participation.traces.durations import DurationUnit
@@ -58,7 +59,9 @@ class DeviceLog:
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
     """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
     content = "".join(str(file) + hash_file(file) for file in list_log_files(path))
-    log, doubts = _read_log(path.absolute(), format, content)
+    log, doubts, ambiguities = _read_log(path.absolute(), format, content)
+    if ambiguities:
+        refuse_new_run(f"{log.path}: {'; '.join(ambiguities)}")
     for doubt in doubts:
         warn_about_reading(log.path, doubt)
     return log
@@ -73,7 +76,8 @@ def hash_file(path: Path) -> str:
 
 
 @lru_cache(maxsize=16)
-def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, list[str]]:
+def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, list[str], list[str]]:
+    """Return the log, its warnings, and the guesses that a key must decide."""
     rows = read_rows(path, format)
     devices = rows.devices
     start = rows.start
@@ -107,7 +111,7 @@ def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, l
         end = np.append(end, first_rows)
     sessions = Sessions.merge(len(rows.names), devices, start, end)
     if not len(sessions.start_s):
-        causes = "; ".join([*rows.doubts, "check `columns`, `online` and `initially`"])
+        causes = "; ".join([*rows.ambiguities, *rows.doubts, "check `columns`, `online` and `initially`"])
         raise ReadError(path, f"no device is online for any time; {causes}")
     row_lines = np.zeros_like(rows.devices) if path.is_dir() else rows.origins.lines
     lines = np.full(len(rows.names), row_lines[-1])
@@ -127,7 +131,7 @@ def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, l
         align=format.align,
         without_state=rows.without_state,
     )
-    return log, rows.doubts
+    return log, rows.doubts, rows.ambiguities
 
 
 def _close_sessions(rows: LogRows, end: Vector, last_s: float) -> Iterator[str]:

@@ -99,6 +99,7 @@ class LogRows:
     origins: RowOrigins
     clock: LogClock
     doubts: list[str]
+    ambiguities: list[str]
     duration_units: tuple[DurationUnit, ...]
     without_state: tuple[int, ...]
 
@@ -117,6 +118,7 @@ class _Reader:
         self.is_plain = format.may_be_plain and is_plain_header(table.first.names)
         self.problems: list[Problem] = []
         self.doubts = list(table.list_doubts())
+        self.ambiguities: list[str] = []
 
     def read(self) -> LogRows:
         self._check_shape()
@@ -146,13 +148,25 @@ class _Reader:
         if "duration" in self.roles:
             durations = read_durations(self.table, self.format)
             self._reject(durations.is_wrong, "duration", explain_wrong_duration)
-            self.doubts += list_duration_doubts(durations, devices, start, has_dates=clock.has_dates)
+            self.ambiguities += list_duration_doubts(durations, devices, start, has_dates=clock.has_dates)
             end = (start + durations.seconds).round(6)
             units = durations.units
         raise_if_file_has_problems(self.table.path, self.problems)
         if rounding is not None:
             raise ScenarioError([rounding])
-        return LogRows(names, devices, start, end, is_online, self.origins, clock, self.doubts, units, without_state)
+        return LogRows(
+            names,
+            devices,
+            start,
+            end,
+            is_online,
+            self.origins,
+            clock,
+            self.doubts,
+            self.ambiguities,
+            units,
+            without_state,
+        )
 
     def _fill_starts(self, start: Vector) -> None:
         if len(rows := np.flatnonzero(np.isnan(start))):
@@ -197,14 +211,14 @@ class _Reader:
         if "client" not in self.roles:
             if self.table.may_be_parts:
                 doubt = f"files such as {files[0].name} look like parts of one table, but each counts as a device"
-                self.doubts.append(f'{doubt}; set `columns.client` to the column of devices, or to "" to confirm')
+                self.ambiguities.append(f'{doubt}; set `columns.client` to the column of devices, or to "" to confirm')
             return list(map(name_client, files)), owners
         written, codes = self.table.get_cells("client").factorize()
         is_confirmed = self.format.columns.client is not None or self.table.may_be_parts
         if not is_confirmed and not np.array_equal(codes, np.unique(owners, return_inverse=True)[1]):
             name = self.table.get_name("client")
             remedy = f'set `columns.client` to {name} to confirm, or to "" for a device in each file'
-            self.doubts.append(f"the column {name!r} names the devices, and the files do not; {remedy}")
+            self.ambiguities.append(f"the column {name!r} names the devices, and the files do not; {remedy}")
         return written, codes
 
     def _read_devices(self) -> tuple[tuple[str, ...], Ids]:
@@ -229,9 +243,9 @@ class _Reader:
             if self.is_plain:
                 for index in find_usual_columns(self.table.first.names, "state"):
                     name = self.table.first.names[index]
-                    remedy = f"set `columns: {{state: {name}}}` to use it"
-                    self.doubts.append(
-                        f"the column {name} is ignored, so every row of the trace means online; {remedy}"
+                    remedy = f'set `columns: {{state: {name}}}` to use it, or to "" to ignore it'
+                    self.ambiguities.append(
+                        f"the column {name} would be ignored, so every row would mean online; {remedy}"
                     )
             return np.ones(len(devices), bool), np.ones(devices.max() + 1, bool)
         columns = [self.table.get_cells("state", part).factorize() for part in range(len(self.roles["state"]))]
@@ -308,7 +322,11 @@ class _Reader:
             raise ScenarioError(
                 [origins.build_problem(0, table.get_name(roles[0]), "no row has a time; check `columns`")]
             )
-        self.doubts.extend(filter(None, (times.warning, describe_unused_dates(table, roles[0], times))))
+        if times.warning is not None:
+            kind = self.doubts if times.is_favored else self.ambiguities
+            kind.append(times.warning)
+        if unused := describe_unused_dates(table, roles[0], times):
+            self.doubts.append(unused)
         columns = np.split(times.values, len(roles))
         clock = self._choose_clock(first, has_dates=times.are_dates)
         column, row = divmod(int(np.isnan(times.values).argmin()), len(devices))
@@ -324,7 +342,7 @@ class _Reader:
         named = find_unit(name)
         if self.format.time_unit is None and named.unit not in (None, "s", "w") and named.doubted_word is None:
             doubt = f"the times in the column {name!r} are read as seconds, but its name says {UNIT_NAMES[named.unit]}"
-            self.doubts.append(f"{doubt}; set `time_unit: {named.unit}`, or `s` to confirm")
+            self.ambiguities.append(f"{doubt}; set `time_unit: {named.unit}`, or `s` to confirm")
 
     def _join_parts(self, role: str) -> tuple[Any, str | None]:
         """Return a role's times as an array of pyarrow, and their format if it is known."""
@@ -360,7 +378,7 @@ class _Reader:
         if unit is None and first > _MAX_UNIX_S:
             likely = next((one for one in ("ms", "us") if first * UNIT_S[one] < _MAX_UNIX_S), "ns")
             remedy = f"set `time_unit: {likely}`, or `s` to confirm"
-            self.doubts.append(f"times such as {first:.0f} are read as seconds; {remedy}")
+            self.ambiguities.append(f"times such as {first:.0f} are read as seconds; {remedy}")
         if self.is_plain:
             return LogClock(is_plain=True)
         return LogClock(first, UNIT_S[unit or "s"], has_plain_header=is_plain_header(self.table.first.names))

@@ -22,7 +22,7 @@ class ElementwiseLoss(Loss):
     """The number of outputs for each pixel, if the model keeps the image's axes."""
 
     model_output_kind: ClassVar[OutputKind] = "numbers"
-    default_metric_names: ClassVar[tuple[str, ...]] = ("mse", "mae", "r2")
+    default_metric_names: ClassVar[tuple[str, ...]] = ("mae", "mse", "r2")
 
     @abstractmethod
     def compute_loss_per_element(self, output: Tensor, y: Tensor) -> Tensor:

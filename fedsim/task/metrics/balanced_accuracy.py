@@ -28,7 +28,7 @@ class BalancedAccuracy(RateMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Return the correct and the actual examples, each as (labels, classes)."""
-        correct, predicted, actual, _ = count_positives_by_class(output, y)
+        correct, predicted, actual = count_positives_by_class(output, y)
         if has_single_labels(output, y):
             return correct[None], actual[None]
         (known,) = to_float_arrays((y != IGNORE_INDEX).reshape(len(y), -1).sum(0))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 from fedsim.core import ScenarioError
 from fedsim.task.loss import OutputKind
 from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores
-from fedsim.task.metrics.f1 import count_positives_by_class
+from fedsim.task.metrics.f1 import F1, count_positives_by_class
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class F1Binary(TaskMetric):
     """The F1 score of class 1 in binary classification, like scikit-learn's `average="binary"`.
 
-    The score is 0 if class 1 never occurs and is never predicted.
+    The score is undefined (NaN) if class 1 never occurs and is never predicted.
     """
 
     kind: Literal["f1_binary"] = "f1_binary"
@@ -29,7 +29,7 @@ class F1Binary(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count the true positives, predicted positives and actual positives of class 1 in binary classification."""
-        *counts, _ = count_positives_by_class(output, y)
+        counts = count_positives_by_class(output, y)
         by_class = are_outputs_class_scores(output, y) or y.numel() == len(y)
         if not by_class or len(counts[0]) != 2:
             got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"
@@ -38,5 +38,4 @@ class F1Binary(TaskMetric):
 
     def value(self, totals: BatchStatistics) -> float:
         """Return the F1 score of the positive class, 2 TP / (2 TP + FP + FN), given the counts of all batches."""
-        correct, predicted, actual = (float(count[0]) for count in totals)
-        return 2 * correct / max(predicted + actual, 1.0)
+        return F1().value(totals)

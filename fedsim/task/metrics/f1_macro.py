@@ -31,10 +31,6 @@ class F1Macro(TaskMetric):
         """Count each class's true positives, predicted positives and actual positives in a batch, for macro F1."""
         return count_positives_by_class(output, y)
 
-    def add(self, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
-        """Combine the statistics as `f1` does."""
-        return F1().add(one, other)
-
     def value(self, totals: BatchStatistics) -> float:
         """Return the mean F1 score over the classes, given the counts of all batches."""
         return F1().value(totals)

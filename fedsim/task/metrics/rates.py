@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.task.loss import OutputKind
-from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores, to_float_arrays
+from fedsim.task.metric import BatchStatistics, TaskMetric, are_outputs_class_scores
 from fedsim.task.metrics.f1 import count_positives_by_class
 
 if TYPE_CHECKING:
@@ -29,13 +28,11 @@ class RateMetric(TaskMetric):
     def measure(self, output: Tensor, y: Tensor) -> BatchStatistics:
         """Count for each class or label. Of two classes, only the positive one counts.
 
-        A fourth array is positive for the members of a macro average, as scikit-learn chooses them: the classes that
-        occur or are predicted, or the labels with a known target.
+        A fourth array is positive for the members of a macro average: the classes or labels that occur or are
+        predicted.
         """
-        correct, predicted, actual = count_positives_by_class(output, y)[:3]
-        if not has_single_labels(output, y):
-            return correct, predicted, actual, *to_float_arrays((y != IGNORE_INDEX).reshape(len(y), -1).sum(0))
-        if len(correct) == 2:
+        correct, predicted, actual = count_positives_by_class(output, y)
+        if has_single_labels(output, y) and len(correct) == 2:
             return correct[1:], predicted[1:], actual[1:], np.zeros(1)
         return correct, predicted, actual, predicted + actual
 

@@ -13,7 +13,7 @@ from fedsim.task.metrics.rates import RateMetric, average_rates
 class Recall(RateMetric):
     """The recall, TP / (TP + FN), like scikit-learn's `recall_score`.
 
-    With two classes, it scores the positive one. Otherwise it is the mean over the labels, or over the classes that
+    With two classes, it scores the positive one. Otherwise it is the mean over the labels or classes that
     occur or are predicted. In that mean, one without examples counts as 0.
     """
 
