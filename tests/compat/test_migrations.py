@@ -25,7 +25,7 @@ from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.scenario import load
 from fedsim.study.inspection.verify import verify
 from tests.compat.test_stored_runs import VERSIONS, read_files
-from tests.compat.write_files import MORE_ROUNDS, ROUNDS
+from tests.compat.write_files import MORE_ROUNDS, ROUNDS, TOY
 from tests.engine.matrix import full_except
 from tests.fork_servers import call_in_process
 
@@ -230,6 +230,18 @@ def test_a_run_with_an_absolute_input_path_can_be_moved_twice(unpack, monkeypatc
         project = Path(shutil.move(project, f"place-{more}"))
         assert fedsim.resume(project / "runs/new", rounds=more).summary["rounds"] == more
     assert verify(project / "runs/new").differences == ()
+
+
+def test_a_run_continues_from_its_last_round_although_no_evaluation_was_due_there(tmp_path):
+    scenario = TOY | {"name": "short", "evaluate": {"every": 3}, "checkpoint": {"every": 100}}
+    folder = fedsim.run(scenario, out=tmp_path / "short").folder
+    record = json.loads((folder / ".run.json").read_text())
+    (folder / ".run.json").write_text(json.dumps(record | {"first_format": 11}))
+    stored = (folder / "rounds.csv").read_text()
+    run = fedsim.resume(folder, rounds=MORE_ROUNDS)
+    whole = fedsim.run(scenario, out=tmp_path / "whole", rounds=MORE_ROUNDS)
+    assert run.summary["params_sha256"] == whole.summary["params_sha256"]
+    assert (folder / "rounds.csv").read_text().startswith(stored)
 
 
 def test_a_stored_run_keeps_its_positive_class_and_gains_its_classes_by_resuming(unpack):

@@ -600,6 +600,11 @@ def open_existing_run(
         session.restored_checkpoint = find_newest_checkpoint(
             checkpoints, previous.run_id, previous.scenario_hash, session.warn, before
         )
+        if session.restored_checkpoint is None and first_unusable and previous.metadata.began_in_earlier_release:
+            # Another release's rounds cannot be repeated, so the run keeps the evaluation of its former last round.
+            session.restored_checkpoint = find_newest_checkpoint(
+                checkpoints, previous.run_id, previous.scenario_hash, session.warn, recorded_rounds + 1
+            )
         require_start(previous.branch, session.restored_checkpoint)
         if session.restored_checkpoint is None and first_unusable is None and list_checkpoints(checkpoints):
             raise NoCheckpointError(
