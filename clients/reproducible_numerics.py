@@ -61,18 +61,12 @@ def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
 
 
 def update_fingerprint(stored: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
-    """Return a checkpoint's fingerprint in the terms of `now`, so that the two can be compared.
-
-    Until release 0.7, it had a setting of MKL even without MKL, and called every Apple chip "arm".
-    """
+    """Return a checkpoint's fingerprint in the terms of `now`, so that the two can be compared."""
     updated = dict(stored)
-    if "mkl_cbwr" not in now:
-        updated.pop("mkl_cbwr", None)
-    elif stored.get("processor") == now["processor"] and mkl.uses_branch(stored.get("mkl_cbwr", "")):
+    is_same_processor = stored.get("processor") == now["processor"]
+    if "mkl_cbwr" in now and is_same_processor and mkl.uses_branch(stored.get("mkl_cbwr", "")):
         # AUTO and the name of the widest branch are the same code.
         updated["mkl_cbwr"] = now["mkl_cbwr"]
-    if stored.get("processor") == "arm" and now["processor"].startswith("Apple"):
-        updated["processor"] = now["processor"]
     return updated
 
 

@@ -62,6 +62,7 @@ from fedsim.participation import compute_running_hash
 from fedsim.run_folder.archive import upload_run_files
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.run_folder.formats.summary import peak_rss_bytes
+from fedsim.run_folder.migrations.checkpoints import migrate_machine
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.trained_by import describe_releases
 from fedsim.run_folder.writer import RunFolder
@@ -551,7 +552,7 @@ class RunSession:
     def _check_versions_against_checkpoint(self, names: Sequence[str]) -> None:
         now = describe_machine(self.device, self.scenario)
         stored = self.restored_checkpoint.manifest.versions if self.restored_checkpoint else {}
-        before = reproducible_numerics.update_fingerprint(stored, now)
+        before = reproducible_numerics.update_fingerprint(migrate_machine(stored, now), now)
         if not before:
             return
         for name in names:

@@ -38,6 +38,14 @@ def add_latest_results(manifest: dict[str, Any]) -> dict[str, Any]:
     return {"found": {}, **manifest}
 
 
+def migrate_machine(stored: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
+    """Until release 0.7, a checkpoint had a setting of MKL even without MKL, and called every Apple chip "arm"."""
+    machine = {key: value for key, value in stored.items() if key != "mkl_cbwr" or key in now}
+    if stored.get("processor") == "arm" and now["processor"].startswith("Apple"):
+        machine["processor"] = now["processor"]
+    return machine
+
+
 def rename_fields(arrays: Mapping[str, Any]) -> Arrays:
     """Return a saved state with today's names."""
     if OUTLINE not in arrays:
