@@ -37,7 +37,7 @@ from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.history import KeyPath
 from fedsim.scenario.loading import rebuild
 from fedsim.scenario.references import list_intact_references
-from fedsim.scenario.yaml_tree import find_yaml_node_at_path, is_bare_name, yaml_node_to_python_value
+from fedsim.scenario.yaml_tree import Node, find_yaml_node_at_path, is_bare_name, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
 from fedsim.strategies.plugin import EXTENSION_POINT
 from fedsim.strategies.stock import StockFlowerStrategy
@@ -355,7 +355,7 @@ def get_compared_methods_by_label(scenario: Scenario, tuned: Container[str] = ()
                 raise ScenarioError(f"compare: two entries are named {rule.name!r}; rename one")
             by_label[rule.name] = rule
             continue
-        node = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ("compare", str(position)))
+        node = _find_entry_node(scenario, position)
         name = str(read_traits(rule).name) if is_bare_name(node) else build_strategy_label(rule)
         if rule in by_label.values():
             raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
@@ -379,7 +379,7 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
         if isinstance(entry, Variant):
             keys[name] = entry.overridden_keys
             continue
-        node = scenario.origin and find_yaml_node_at_path(scenario.origin.tree, ("compare", str(position)))
+        node = _find_entry_node(scenario, position)
         written = {replace_key_aliases(f"strategy.{key}") for key in getattr(node, "entries", ())}
         # A rule object or a saved scenario lists every option, so only its values show what the user chose.
         if written >= {f"strategy.{key}" for key in get_config_options(entry, implied=False)}:
@@ -427,3 +427,9 @@ def merge_scenario_errors(errors: Sequence[tuple[str, ScenarioError]]) -> Scenar
     for name, error in errors:
         problems += error.problems or [Problem(f"--strategies {name}", 1, 1, "", str(error))]
     return ScenarioError(list(dict.fromkeys(problems)))
+
+
+def _find_entry_node(scenario: Scenario, position: int) -> Node | None:
+    if scenario.origin is None:
+        return None
+    return find_yaml_node_at_path(scenario.origin.tree, ("compare", str(position)))
