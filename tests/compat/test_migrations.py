@@ -233,7 +233,7 @@ def test_a_run_with_an_absolute_input_path_can_be_moved_twice(unpack, monkeypatc
 
 
 def test_a_run_continues_from_its_last_round_although_no_evaluation_was_due_there(tmp_path):
-    scenario = TOY | {"name": "short", "evaluate": {"every": 3}, "checkpoint": {"every": 100}}
+    scenario = TOY | {"name": "short", "evaluate": {"every": 3}, "checkpoint": {"every": ROUNDS}}
     folder = fedsim.run(scenario, out=tmp_path / "short").folder
     record = json.loads((folder / ".run.json").read_text())
     (folder / ".run.json").write_text(json.dumps(record | {"first_format": 11}))
