@@ -376,13 +376,7 @@ def describe_outcome(tuning: GridSearchResults, label: str) -> str:
     if (margin := get_margin(tuning, label)) is None:
         return describe_verdict(tuning, label)
     text = f"margin {choose_digits(margin.value, tuning._define(label)).format(margin.value)}"
-    return f"{text}, ended by the cap" if _get_ending(tuning, label) == AT_CAP else text
-
-
-def _get_ending(tuning: GridSearchResults, label: str) -> str:
-    # A result that an earlier release pickled lacks this field.
-    ending: str = getattr(tuning, "endings", {}).get(label, "")
-    return ending
+    return f"{text}, ended by the cap" if tuning.endings.get(label) == AT_CAP else text
 
 
 def chart_tuning(name: str, tuning: GridSearchResults, label: str) -> TileMap:
@@ -423,7 +417,7 @@ def describe_preparation(label: str, strategy: Strategy, tuning: GridSearchResul
     if verdict == COLLAPSED:
         trials[0]["smaller"] = _suggest_smaller_rate(tuning, label)
     caveats = [*tuning.caveats, *_describe_failures(tuning.failures)]
-    if ending := _get_ending(tuning, label):
+    if ending := tuning.endings.get(label):
         trials[0]["ending"] = ending
         # Without this note, FedAvg with momentum would pass for FedAvg.
         if tuning.choices[label].get(MOMENTUM):

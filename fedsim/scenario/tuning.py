@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from math import prod
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 from annotated_types import Ge, Gt, Le, MinLen
 
@@ -13,7 +13,8 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import explain_unrankable_metric
 
 Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
-SEARCHES = ("careful", "climb", "pattern")
+SearchName = Literal["careful", "climb", "pattern"]
+SEARCHES: tuple[str, ...] = get_args(SearchName)
 Budget = int | Literal["auto"]
 
 
@@ -29,8 +30,9 @@ class Tuning:
     """End a method's search once its tuning margin is at most this, in the metric's unit: 0.01 is a point of
     accuracy. `auto` is the amount that `budget: auto` chooses."""
     momentum: bool = field(default=False, metadata=ADDED_LATER)
-    """Also tune the server's momentum of each entry that can take it and does not write a `server_optimizer`."""
-    search: str | None = field(default=None, metadata=ADDED_LATER)
+    """Also tune the server's momentum of each entry that can take it and does not write a `server_optimizer`. An
+    entry with Muon may write one, and must only leave out its `momentum`."""
+    search: SearchName | None = field(default=None, metadata=ADDED_LATER)
     """How the budget is spent. `careful` moves to better neighbors, repeats close calls, and avoids the edge of
     collapse. `climb` lacks that caution, and `pattern` is coarser. Null means `careful`, or for a card the search of
     its records."""
@@ -56,11 +58,7 @@ class Tuning:
         """Check that there is something to try, and that the metric can rank the trials."""
         if read_budget(self) is None and not self.grid:
             yield "grid", "is empty; list the values to try, or write `budget: auto` for a search"
-        if self.search not in (None, *SEARCHES):
-            problem = "has been removed" if self.search == "race" else "is unknown"
-            remedy = f"remove this key to get the default search, or choose from {', '.join(SEARCHES)}"
-            yield "search", f"the search {self.search!r} {problem}; {remedy}"
-        elif self.search == "pattern" and (self.budget == "auto" or self.until is not None or self.momentum):
+        if self.search == "pattern" and (self.budget == "auto" or self.until is not None or self.momentum):
             yield (
                 "search",
                 f"{self.search} cannot do `budget: auto`, `until` or `momentum`; remove it, or give a budget alone",

@@ -10,7 +10,6 @@ import re
 import shlex
 import shutil
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -172,11 +171,6 @@ def test_scenarios_keep_their_keys_and_choices(release):
     before = set(list_keys_and_choices(json.loads((release / "scenarios/schema.json").read_text())))
     assert len(before) > 1000
     now = set(list_keys_and_choices(json_schema()))
-    # The schema does not list the searches.
-    for search in ("climb", "pattern", "race"):
-        with suppress(ScenarioError):
-            from_dict(BASE | {"tune": {"budget": 2, "search": search}})
-            now.add(f"fedsim.scenario.tuning.Tuning.search={search}")
     check_failures("key", dict.fromkeys(before - now, "is gone"))
 
 

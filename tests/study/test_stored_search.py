@@ -52,10 +52,9 @@ def test_a_fixed_grid_has_no_margin_and_a_later_budget_climbs():
     assert compare("study").tuning.margins["fedavg"] >= 0
 
 
-@pytest.mark.parametrize(("search", "problem"), [("race", "removed"), ("anneal", "unknown")])
-def test_a_search_that_fedsim_lacks_is_refused_with_the_remedy(search, problem):
-    with pytest.raises(ScenarioError, match=rf"tune\.search.*{search}.*{problem}.*remove this key"):
-        compare(search=search)
+def test_a_search_that_fedsim_lacks_is_refused_with_the_choices():
+    with pytest.raises(ScenarioError, match=r"tune\.search.*careful.*climb.*pattern"):
+        compare(search="race")
 
 
 def test_the_records_of_a_card_keep_its_search_in_another_folder(monkeypatch):
