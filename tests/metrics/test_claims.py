@@ -69,20 +69,14 @@ def test_rounds_to_target_are_paired_if_all_runs_reach_it() -> None:
     )
 
 
-def test_runs_that_miss_the_target_use_the_log_rank_test() -> None:
-    fast, never = [RoundsToTarget(50)] * 4, [RoundsToTarget(100, censored=True)] * 4
-    holds = check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast, never)
-    assert (holds.verdict, holds.note.endswith("p = 0.029")) == ("holds", True)  # 2 of 70 splits
-    assert (
-        check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), fast[:3], never[:3]).verdict
-        == "undecided"
-    )  # p = 0.1
-    assert holds.as_json()["seeds"] == 4
-    assert check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), fast, never).verdict == "fails"
-    assert check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, above="b"), never, fast).verdict == "holds"
-    assert check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), never, never).verdict == "undecided"
-    margin = check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b", by=10), fast, never)
-    assert (margin.verdict, "cannot be computed" in margin.note) == ("undecided", True)
+def test_a_run_that_misses_the_target_leaves_a_claim_undecided_as_it_does_a_table() -> None:
+    runs = {"a": [RoundsToTarget(50)] * 4, "b": [RoundsToTarget(100, censored=True)] * 4}
+    reached = {label: dict(enumerate(own)) for label, own in runs.items()}
+    values = {label: {seed: run.round for seed, run in own.items()} for label, own in reached.items()}
+    result = check_rounds_to_target_claim(claim(metric=ROUNDS_TO_TARGET, below="b"), runs["a"], runs["b"])
+    assert result.verdict == Paired(values, "b", better="lower", reached=reached).decisions["a"].outcome == "undecided"
+    assert result.note.endswith("p = 0.029")  # 2 of 70 splits
+    assert result.as_json()["seeds"] == 4
 
 
 @pytest.mark.parametrize(

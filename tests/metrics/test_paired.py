@@ -19,7 +19,6 @@ from fedsim.analysis.results.paired_statistics import (
     compute_t_confidence_interval,
     compute_t_critical_value,
     log_rank_p_value,
-    log_rank_test,
     paired_difference,
     rounds_to_target,
 )
@@ -133,13 +132,10 @@ def test_rounds_to_target_interval_covers_the_evaluation_gap(
 
 
 def test_log_rank_test_matches_a_worked_example() -> None:
-    # at risk 4, 3, 2, 1, of which ours 2, 1, 1, 0, and one reaches it each time: ours less expected is
-    # 2 - (1/2 + 1/3 + 1/2), and the variance 1/4 + 2/9 + 1/4
-    z = (2 - 4 / 3) / (13 / 18) ** 0.5
     # The scores are 3/4, -1/12 against 5/12, -13/12; four of the six pairs sum to at least 2/3 in magnitude.
-    assert log_rank_test(
+    assert log_rank_p_value(
         [RoundsToTarget(10), RoundsToTarget(30)], [RoundsToTarget(20), RoundsToTarget(40)]
-    ) == pytest.approx((z, 4 / 6))
+    ) == pytest.approx(4 / 6)
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [(3, 3), (5, 5), (4, 7)])

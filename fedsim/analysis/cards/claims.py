@@ -14,7 +14,7 @@ from fedsim.analysis.results.paired_statistics import (
     PairedDifference,
     RoundsToTarget,
     compute_extra_rounds_to_target,
-    log_rank_test,
+    log_rank_p_value,
     paired_difference,
 )
 from fedsim.core.wording import pluralize
@@ -139,27 +139,17 @@ def check_rounds_to_target_claim(
 ) -> PaperClaimResult:
     """Test a claim that one method reaches a target in fewer or more rounds than another.
 
-    If a run missed the target, a log-rank test replaces the paired t-test. It tells which is faster, but not how much.
+    If a run missed the target, there is no difference to decide, as in a table. The note then gives a log-rank test.
     """
-    if not any(run.censored for run in (*rounds, *other_rounds)):
-        return _decide_verdict_on_paper_claim(
-            claim, compute_extra_rounds_to_target(rounds, other_rounds, claim.times, level), len(rounds)
-        )
-    # There is no mean difference, but the test uses all seeds.
-    no_difference = replace(paired_difference([], []), count=len(rounds))
+    difference = compute_extra_rounds_to_target(rounds, other_rounds, claim.times, level)
     missed = sum(run.censored for run in (*rounds, *other_rounds))
-    missed_note = f"{missed} {pluralize('run', missed)} never reached the target"
-    if claim.by or claim.times != 1 or claim.comparison_kind == "within":
-        return PaperClaimResult(claim, "undecided", no_difference, f"{missed_note}: the difference cannot be computed")
-    # This is a permutation test, so it needs at least four seeds to reach p < 0.05.
-    z, p = log_rank_test(rounds, other_rounds)
-    note = f"{missed_note}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": too few runs reached the target")
-    if not isfinite(p) or p >= 1 - level or z == 0:
-        return PaperClaimResult(claim, "undecided", no_difference, note)
-    sooner = z > 0
-    return PaperClaimResult(
-        claim, "holds" if sooner == (claim.comparison_kind == "below") else "fails", no_difference, note
-    )
+    if not missed:
+        return _decide_verdict_on_paper_claim(claim, difference, len(rounds))
+    note = f"{missed} {pluralize('run', missed)} never reached the target"
+    p = log_rank_p_value(rounds, other_rounds)
+    if isfinite(p):
+        note += f"; log-rank test, p = {p:.2g}"
+    return PaperClaimResult(claim, "undecided", replace(difference, count=len(rounds)), note)
 
 
 def check_claim_against_round_count(

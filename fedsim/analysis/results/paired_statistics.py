@@ -239,25 +239,10 @@ def log_rank_p_value(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsTo
     >>> log_rank_p_value([late, late], [late, late])
     nan
     """
-    return log_rank_test(runs, baseline)[1]
-
-
-def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> tuple[float, float]:
-    """Test whether two strategies reach a target equally soon, with the log-rank test (Mantel 1966).
-
-    Returns the statistic z and its permutation p-value. z > 0 means that `runs` reach the target before `baseline`.
-
-    >>> late = RoundsToTarget(10, censored=True)
-    >>> [
-    ...     round(log_rank_test(*both)[0], 3)
-    ...     for both in (([RoundsToTarget(10)] * 2, [late] * 2), ([late] * 2, [RoundsToTarget(10)] * 2))
-    ... ]
-    [1.732, -1.732]
-    """
     from scipy.stats import CensoredData, logrank
 
     if min(len(runs), len(baseline)) < 2 or all(run.censored for run in (*runs, *baseline)):
-        return nan, nan
+        return nan
     sample, baseline_sample = (
         CensoredData.right_censored([run.round for run in group], [run.censored for run in group])
         for group in (runs, baseline)
@@ -265,11 +250,9 @@ def log_rank_test(runs: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTar
     with np.errstate(invalid="ignore"):  # The variance may be zero.
         test = logrank(sample, baseline_sample)
     if not isnan(test.pvalue):
-        return float(test.statistic), _compute_permutation_p_value(
-            _compute_log_rank_scores([*runs, *baseline]), len(runs)
-        )
+        return _compute_permutation_p_value(_compute_log_rank_scores([*runs, *baseline]), len(runs))
     rounds, others = ({run.round for run in group if not run.censored} for group in (runs, baseline))
-    return (0.0, 1.0) if rounds == others else (nan, nan)
+    return 1.0 if rounds == others else nan
 
 
 def _compute_log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
