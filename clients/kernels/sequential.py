@@ -47,6 +47,7 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.id_embeddings import IdNetwork
 from fedsim.models.modules.torch_private import compute_gradients
 from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 from fedsim.task import Loss
@@ -96,6 +97,9 @@ class SequentialKernel:
         has_fast_dropout: bool = False,
     ) -> None:
         self._dropout: Callable[[], AbstractContextManager[object]] = FastDropout if has_fast_dropout else nullcontext
+        self._sparse_gradients: Callable[[], AbstractContextManager[object]] = nullcontext
+        if isinstance(module, IdNetwork):
+            self._sparse_gradients = module.sparse_gradients
         self._text = text
         self._hook_runner = hook_runner
         self._module = module.to(device)
@@ -297,7 +301,10 @@ class SequentialKernel:
         self, stacked: StackedClientParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedClientParameters, Tensor]:
         """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
-        return self._apply_gradients(stacked, update, *self._compute_gradients_with_seeded_rng(x, y, key))
+        is_sparse = update.is_plain_sgd and not stacked.shift and self._device.type == "cpu"
+        with self._sparse_gradients() if is_sparse else nullcontext():
+            loss, gradients = self._compute_gradients_with_seeded_rng(x, y, key)
+        return self._apply_gradients(stacked, update, loss, gradients)
 
     def _apply_gradients(
         self,

@@ -5,10 +5,10 @@ A dataset's `load` is public and takes only a seed and a folder, so these facts 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -27,11 +27,13 @@ class IntendedUse:
     ignores_targets : whether `task.ignore_index` is set.
     mark_held_out : marks the clients of `evaluate.held_out`, given the number of all clients.
     positive : the class in `task.positive`.
+    earlier_ids : by column, the IDs in the order in which the initial weights embed them.
     """
 
     ignores_targets: bool = False
     mark_held_out: Callable[[int], Mask] | None = None
     positive: ClassName | None = None
+    earlier_ids: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 _use: ContextVar[IntendedUse | None] = ContextVar("intended use", default=None)
@@ -55,6 +57,11 @@ def allows_unknown_targets() -> bool:
 def get_positive() -> ClassName | None:
     """Return the class that must be the second of two."""
     return (_use.get() or IntendedUse()).positive
+
+
+def get_earlier_ids() -> Mapping[str, tuple[str, ...]]:
+    """Return the numberings that the data must keep."""
+    return (_use.get() or IntendedUse()).earlier_ids
 
 
 def mark_fitting_clients(num_clients: int) -> Mask | None:

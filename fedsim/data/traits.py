@@ -43,6 +43,7 @@ class DataTraits(NamedTuple):
     centers: tuple[tuple[float, ...], ...] | None = None
     client: str | None = None
     divide_by: float | None = None
+    ids: str | tuple[str, ...] | None = None
     layout: str | Absent | None = ABSENT
     missing: str | None = None
     normalise: Normalization | str = None

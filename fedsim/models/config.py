@@ -45,6 +45,8 @@ class Model(ABC):
 
     name: str
     """The name of the model."""
+    numbered_inputs: tuple[tuple[int, int], ...] = field(default=(), repr=False, metadata={"internal": True})
+    """The position and the number of values of each input in `data.ids`, once the data are loaded."""
 
     training_kernel_name: ClassVar[Literal["dense", "vmap", "quadratic", "sequential"]] = "vmap"
     """The implementation of batched local training (the kernel) that suits the model: `dense` for linear layers with

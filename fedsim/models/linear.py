@@ -3,22 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Literal
+from typing import Literal
 
-from fedsim.models.config import NeuralNetwork
-from fedsim.models.mlp import build_mlp
-
-if TYPE_CHECKING:
-    from torch import nn
+from fedsim.models.mlp import DenseNetwork
 
 
 @dataclass(frozen=True, kw_only=True)
-class Linear(NeuralNetwork):
+class Linear(DenseNetwork):
     """Multinomial logistic regression on the flattened example."""
 
     name: Literal["linear"] = "linear"
-    training_kernel_name: ClassVar[Literal["dense"]] = "dense"
-
-    def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Build a single linear layer, which maps flattened examples to logits (batch, classes)."""
-        return build_mlp(input_shape, [], num_outputs)

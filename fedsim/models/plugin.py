@@ -1,7 +1,7 @@
 """Custom models: any callable that returns a `torch.nn.Module`, or, from Python, a module instance.
 
-The callable receives `input_shape`, `num_classes` and `num_outputs` if its signature names them. The other keys of
-`model:` become keyword arguments.
+The callable receives `input_shape`, `num_classes`, `num_outputs` and `id_columns` if its signature names them. The
+other keys of `model:` become keyword arguments.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from fedsim.plugins.reference import PluginRef
 if TYPE_CHECKING:
     from torch import nn
 
-SHAPE_ARGUMENTS = ("input_shape", "num_classes", "num_outputs")
+SHAPE_ARGUMENTS = ("input_shape", "num_classes", "num_outputs", "id_columns")
 """The arguments that fedsim supplies to a custom model."""
 OVERRIDABLE_KEYS = ("lora", "save", "logits")
 """The keys under `model` that are passed to a custom module, instead of being used by fedsim, if the module's signature
@@ -88,7 +88,12 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
                 )
             copy: nn.Module = deepcopy(plugin_ref.target)
             return copy
-        shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
+        shapes = {
+            "input_shape": input_shape,
+            "num_classes": num_classes,
+            "num_outputs": num_classes,
+            "id_columns": dict(self.numbered_inputs),
+        }
         with running_user_code(str(plugin_ref.text)):
             built = plugin_ref.target(**{name: shapes[name] for name in argument_names}, **self.options())
         if not isinstance(built, nn.Module):

@@ -17,7 +17,7 @@ from fedsim.data.reading.validation_set import replace_test_set_with_validation_
 from fedsim.data.table import Table
 from fedsim.data.time_split import LeakError
 from fedsim.data.traits import DataConfig, read_data_traits
-from fedsim.scenario.data_use import reading_data_for
+from fedsim.scenario.data_use import read_earlier_ids, reading_data_for
 
 if TYPE_CHECKING:
     from fedsim.scenario.scenario import Scenario
@@ -29,7 +29,8 @@ _ACCEPT = "`data.split_by: random` accepts scores that are too good"
 
 def load_split_data(scenario: Scenario) -> ClientData:
     """Return the data with their test or validation set. Raise LeakError if that set would leak."""
-    with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.effective_data_seed):
+    ids = read_earlier_ids(scenario)
+    with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.effective_data_seed, ids):
         config = scenario.data
         if isinstance(config, Table):
             config = _follow_timestamps(scenario, config)
@@ -48,7 +49,8 @@ def _load(scenario: Scenario, config: DataConfig) -> ClientData:
         from fedsim.data.reading.table_loading import load_table
         from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
 
-        if splits_by_time(config) or has_pooled_split(config):
+        # An ID that only validation rows have must count as unseen.
+        if splits_by_time(config) or has_pooled_split(config) or config.ids:
             data = load_table(config, seed, scenario.folder, scenario.loss_target_kind, validation)
             validation = None
         else:

@@ -9,7 +9,7 @@ import numpy as np
 from fedsim.core import ClientData, Cohort, ParticipationProcess, Population, Rule, ScenarioError
 from fedsim.core.contracts import Vector
 from fedsim.core.strategy_traits import read_traits
-from fedsim.data.reading.table_encoding import EncodedTable
+from fedsim.data.reading.table_encoding import EncodedTable, IdEncoding
 from fedsim.data.table import Table
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import ClientSidePrivacy
@@ -79,7 +79,9 @@ def _choose_count_noise(central: CentralPrivacy, process: ParticipationProcess) 
 def _list_table_values(scenario: Scenario, data: ClientData) -> list[str]:
     """Name the values of a table that set the model's shape, although a single row may hold them."""
     values = []
-    if isinstance(data, EncodedTable) and any(column.categories is not None for column in data.encodings):
+    if isinstance(data, EncodedTable) and any(
+        one.categories is not None and not isinstance(one, IdEncoding) for one in data.encodings
+    ):
         values.append("data.features (categories)")
     if isinstance(scenario.data, Table) and scenario.data.label is not None and data.num_classes:
         values.append("data.label (classes)")

@@ -79,7 +79,7 @@ def trace_table(module: nn.Module, input_shape: Shape, *, only: Set[object] | No
 
 def get_known_table(config: Model, module: nn.Module, input_shape: Shape) -> Table | None:
     """Return the table of the model `linear` or `mlp`, or else None. Tracing would take as long as ten rounds."""
-    if type(config) not in (Linear, Mlp) or config.is_custom_module:
+    if type(config) not in (Linear, Mlp) or config.is_custom_module or config.numbered_inputs:
         return None
     layers = [Layer(ops.Reshape(), (0,), (prod(input_shape),), "flatten")]
     borders: dict[str, ops.Pair] = {}

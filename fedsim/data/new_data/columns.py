@@ -18,9 +18,10 @@ from fedsim.core.config.input_files import resolve_path
 from fedsim.core.wording import count_noun, join_names_for_message
 from fedsim.data.reading.table_codes import blank_codes
 from fedsim.data.reading.table_columns import FeatureColumn, Ints, find_column
-from fedsim.data.reading.table_encoding import ColumnEncoding
+from fedsim.data.reading.table_encoding import ColumnEncoding, IdEncoding
 from fedsim.data.reading.table_file import TableColumn, TableFile, open_frame, open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
+from fedsim.data.reading.table_ids import read_ids
 from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import list_labels, list_time_columns
 from fedsim.plugins.dataset_hash import is_dataframe
@@ -29,6 +30,7 @@ from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import MISSING_VALUE_TEXTS, Vector, normalize_number_text
+from fedsim.tabular.text_column import TextColumn
 
 log = logging.getLogger(__name__)
 
@@ -147,15 +149,21 @@ def read_feature(file: TableFile, encoding: ColumnEncoding, options: TableOption
     if encoding.categories is None:
         column = replace(column, values=_read_numbers(file, column))
         return FeatureColumn(encoding.column, blank_codes(column, options.missing_values or ()).values)
+    is_id = isinstance(encoding, IdEncoding)
+    if is_id:
+        ids = read_ids(column, set(encoding.categories))
+        spelled = np.array([*(ids.categories or ()), ""], object)[np.nan_to_num(ids.values, nan=-1).astype(np.int64)]
+        column = replace(column, cells=TextColumn(spelled.tolist))
     names, codes = match_names(column, encoding.categories)
     if unknown := names[len(encoding.categories) :]:
         log.warning(
-            "warning: the column %r has unknown categories, first in %s, which are encoded as all zeros: %s",
+            "warning: the column %r has unknown categories, first in %s, which are encoded as %s: %s",
             column.name,
             file.describe_row(int(np.argmax(codes >= len(encoding.categories)))),
+            "the ID 0" if is_id else "all zeros",
             join_names_for_message(repr(name[:40]) for name in unknown),
         )
-    return FeatureColumn(encoding.column, np.where(codes < 0, np.nan, codes), names)
+    return FeatureColumn(encoding.column, np.where(codes < 0, np.nan, codes), names, is_id)
 
 
 def _read_numbers(file: TableFile, column: TableColumn) -> Vector:

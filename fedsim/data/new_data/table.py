@@ -20,8 +20,8 @@ from fedsim.data.new_data.columns import (
     read_feature,
     warn_about_lost_texts,
 )
-from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
-from fedsim.data.reading.table_encoding import ColumnEncoding, apply_encodings
+from fedsim.data.reading.table_columns import ColumnError, Ints
+from fedsim.data.reading.table_encoding import apply_encodings, count_ids, read_encodings
 from fedsim.data.reading.table_file import TableColumn
 from fedsim.data.reading.table_folder import FILE_COLUMN
 from fedsim.data.reading.table_gaps import fill_gaps
@@ -34,7 +34,7 @@ from fedsim.data.reading.table_order import (
     order_rows,
 )
 from fedsim.data.reading.table_parsing import choose_repeated_times, list_time_columns
-from fedsim.data.reading.table_scaling import Array, apply_scale
+from fedsim.data.reading.table_scaling import Array, apply_scale, divide_inputs
 from fedsim.data.reading.table_times import quote_time, read_times
 from fedsim.data.window_array import WindowArray
 from fedsim.tabular.cells import find_matching_columns
@@ -89,7 +89,7 @@ class _NewTable:
         self.data = data
         self.options = options
         self.record = record
-        self.encodings = [ColumnEncoding(**feature) for feature in record["features"]]
+        self.encodings = read_encodings(record)
         self.file = open_new_table(data, options, [encoding.column for encoding in self.encodings])
         self.features = [read_feature(self.file, encoding, options) for encoding in self.encodings]
         self.known = tuple(record["clients"] or map(str, range(options.clients or 0)))
@@ -237,11 +237,14 @@ class _NewTable:
 
     def _encode(self, rows: Ints, recordings: Ints | None = None) -> Array:
         owners = self.owners[rows]
-        features = [FeatureColumn(one.name, one.values[rows], one.categories) for one in self.features]
+        features = [replace(one, values=one.values[rows]) for one in self.features]
         if recordings is not None and (fills := self.record.get("client_fills")):
-            features = [fill_gaps(one, recordings[rows], owners, fills[one.name]) for one in features]
+            features = [
+                one if one.is_id else fill_gaps(one, recordings[rows], owners, fills[one.name]) for one in features
+            ]
         dtype = np.float64 if self.record.get("scales_in_float64") else np.float32
-        x = apply_encodings(features, self.encodings, dtype) / np.float32(self.record["divide_by"])
+        x = apply_encodings(features, self.encodings, dtype)
+        divide_inputs(x, self.record["divide_by"], count_ids(self.encodings))
         if self.record["mean"] is not None:
             apply_scale(x, self.record, owners)
         return np.ascontiguousarray(x, np.float32)

@@ -33,6 +33,7 @@ from fedsim.data.reading.table_columns import (
     has_mostly_distinct_values,
 )
 from fedsim.data.reading.table_file import TableColumn, TableFile
+from fedsim.data.reading.table_ids import read_ids
 from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
 from fedsim.data.reading.table_scaling import is_damaged_by_float32
@@ -63,6 +64,7 @@ class TableParser:
     keeps_unlabeled_rows : whether a row without a label remains, as an input of windows.
     allows_unknown_targets : whether a row remains if only some of its labels are missing.
     scaling : whether the features will be standardized, over all rows or by client.
+    ids : the names or patterns of the columns for embeddings.
     """
 
     files: Sequence[TableFile]
@@ -80,6 +82,7 @@ class TableParser:
     has_one_hot_label: bool = False
     allows_unknown_targets: bool = False
     scaling: Literal["channel", "client"] | None = None
+    ids: Sequence[str] = ()
     _owners: Vector | None = None
     _warnings: list[tuple[str, str]] = field(default_factory=list)
     _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
@@ -356,15 +359,23 @@ class TableParser:
         main = self.files[0]
         others = [index for index in range(len(main.names)) if index not in taken]
         excluded = {index for name in self.exclude for index in find_columns(main, name, "exclude")}
+        ids = self._list_ids([index for index in others if index not in ordering])
         if isinstance(self.features, tuple):
-            keys = self._list_features(self.features, others, ordering)
+            keys = self._list_features(self.features, [*others, *ids], ordering)
         else:
             keys = dict.fromkeys(others, "path")
+        keys |= {index: key for index, key in ids.items() if keys.get(index, "path") == "path"}
         features = []
         dropped: dict[str, str] = {}
         for index, key in keys.items():
             name = main.names[index]
             if index in excluded:
+                continue
+            if index in ids and (key != "path" or not self._is_row_id(main.column(index))):
+                features.append(read_ids(self._read_values(index)))
+                continue
+            if index in ids:
+                self._left_out[name] = ROW_ID
                 continue
             if key != "path":
                 features.append(self._parse_feature(self._read_values(index), key))
@@ -401,6 +412,22 @@ class TableParser:
             if index in excluded or index not in keys:
                 dropped[main.names[index]] = "in `exclude`" if index in excluded else "not among `features`"
         return features, dropped
+
+    def _list_ids(self, free: Sequence[int]) -> dict[int, str]:
+        """Return the columns of IDs, each with its key. A pattern matches only `free` ones, and gives them `path`."""
+        main = self.files[0]
+        keys: dict[int, str] = {}
+        for name in self.ids:
+            indices = find_columns(main, name, "ids")
+            if not find_matching_columns(main.names, name):
+                if not (usable := [index for index in indices if index in free]):
+                    raise ColumnError("ids", f"{name} matches only the label, the client id or the time; remove it")
+                keys |= {index: "path" for index in usable if index not in keys}
+            elif indices[0] in self._find_labels() and not self.is_forecast:
+                raise ColumnError("ids", f"{name} is the label column; remove it from `ids`")
+            else:
+                keys[indices[0]] = "ids"
+        return keys
 
     def _is_row_id(self, column: TableColumn) -> bool:
         if not column.is_text.any():
@@ -466,7 +493,7 @@ class TableParser:
         categories, values = _encode_categories(["" if text == "?" else text for text in texts], codes)
         if len(categories) > MAX_CATEGORIES:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
-            raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
+            raise ColumnError(key, f"{message}; list it in `ids` to embed it, or list `features` without it")
         self._warn_about_near_duplicate_categories(
             "features", f"values of the column {column.name!r}", categories, "correct the file"
         )
@@ -485,7 +512,7 @@ class TableParser:
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
         if self.scaling is None and find_columns_imprecise_in_float32(present):
             problem = f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}"
-            _refuse(key, f"{problem}, or set `data.normalize: channel`")
+            _refuse(key, f"{problem}, or set `data.normalize: channel`; if they are IDs, list the column in `data.ids`")
         self._note_likely_codes(column)
         exact = column.values if self._average is None else self._average(column.values)
         if self.scaling is not None and is_damaged_by_float32(exact, self._owners):

@@ -28,8 +28,10 @@ from fedsim.data.reading.table_parsing import (
     has_one_hot_label,
     is_forecast,
     list_excluded,
+    list_id_columns,
     list_labels,
     list_named_features,
+    list_named_inputs,
     list_time_columns,
     parse_table,
     splits_by_time,
@@ -62,6 +64,8 @@ def find_option_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
     for index, name in enumerate(list_named_features(config)):
         if name in list_named_features(config)[:index]:
             yield f"features.{index}", f"the column {name} is listed twice; remove the duplicate"
+        elif name in list_id_columns(config):
+            continue
         elif name == config.client or (name in list_labels(config) and not is_forecast(config)):
             yield (
                 f"features.{index}",
@@ -125,7 +129,7 @@ def _find_text_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
         yield "label", "must be one column if the input is text"
     if list_excluded(config):
         yield "exclude", f"applies to columns of features, but the input is the text in `{keys[0]}`; remove `exclude`"
-    for key in ("features", "divide_by", "normalise", "window", "scale_label"):
+    for key in ("features", "ids", "divide_by", "normalise", "window", "scale_label"):
         if getattr(config, key):
             yield (
                 key,
@@ -175,7 +179,7 @@ def find_table_warnings(
             yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
         label = table.label
         table, split = split_table(config, table, seed, folder, answers, None)
-        table, untrained = drop_untrained_features(table, split, list_named_features(config))
+        table, untrained = drop_untrained_features(table, split, list_named_inputs(config))
         if untrained:
             table.announced.update(untrained)
             yield "features", describe_untrained_features(untrained)
@@ -216,7 +220,7 @@ def _find_gap_warnings(table: ParsedTable, split: Partitioned) -> Iterator[tuple
     if count := np.count_nonzero(~table.has_target):
         yield "missing", f"the label is missing in {count:,} of {len(table.label.values):,} rows, which are no targets"
     names = split.names_of_clients or range(split.num_clients)
-    for feature in table.features:
+    for feature in (feature for feature in table.features if not feature.is_id):
         is_gap = np.isnan(feature.values[split.order])
         if len(unread := np.flatnonzero(np.logical_and.reduceat(is_gap, split.offsets[:-1]))):
             who = join_names_for_message(f"client {names[client]!r}" for client in unread)

@@ -48,11 +48,13 @@ class FeatureColumn:
     ----------
     values : per row, float32 numbers, or indices into `categories`; NaN where a value is missing.
     categories : the distinct texts in sorted order; None for a column of numbers.
+    is_id : whether the categories are numbered for an embedding, instead of being one-hot encoded.
     """
 
     name: str
     values: npt.NDArray[np.floating[Any]]
     categories: tuple[str, ...] | None = None
+    is_id: bool = False
 
 
 @dataclass(frozen=True)

@@ -1,20 +1,24 @@
-"""Impute and one-hot encode the features of a data table. Both are fitted on the training rows only."""
+"""Impute, one-hot encode and number the features of a data table. All is fitted on the training rows only."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.wording import join_names_for_message
-from fedsim.data.intended_use import list_fitting_rows
+from fedsim.core.wording import count_noun, join_names_for_message
+from fedsim.data.intended_use import get_earlier_ids, list_fitting_rows
 from fedsim.data.partitioned import Partitioned
 
 if TYPE_CHECKING:
     from fedsim.data.reading.table_columns import FeatureColumn, Ints, ParsedTable
+
+log = logging.getLogger(__name__)
 
 Fill = float | str | None
 
@@ -32,6 +36,39 @@ class ColumnEncoding:
     column: str
     categories: tuple[str, ...] | None
     fill: Fill
+
+    @property
+    def width(self) -> int:
+        """The number of the model's inputs."""
+        return 1 if self.categories is None else len(self.categories)
+
+
+@dataclass(frozen=True)
+class IdEncoding(ColumnEncoding):
+    """A column for an embedding. Its one input is k for the k-th of the `categories`, and 0 for any other value."""
+
+    categories: tuple[str, ...]
+    is_id: bool = True
+
+    @property
+    def width(self) -> int:
+        return 1
+
+
+def read_encodings(record: Mapping[str, Any]) -> list[ColumnEncoding]:
+    """Return the encodings in a run's preprocessing.json."""
+    return [(IdEncoding if "is_id" in one else ColumnEncoding)(**one) for one in record.get("features") or ()]
+
+
+def count_ids(encodings: Sequence[ColumnEncoding]) -> dict[int, int]:
+    """Map the position of each input that holds IDs to its number of values, including 0.
+
+    >>> count_ids([ColumnEncoding("color", ("blue", "red"), None), IdEncoding("item", ("a", "b", "c"), None)])
+    {2: 4}
+    """
+    starts = accumulate((encoding.width for encoding in encodings), initial=0)
+    pairs = zip(starts, encodings, strict=False)
+    return {start: len(one.categories) + 1 for start, one in pairs if isinstance(one, IdEncoding)}
 
 
 @dataclass(frozen=True)
@@ -57,6 +94,10 @@ class EncodedTable(Partitioned):
             "clients": self.client_ids,
             **self.details,
         }
+
+    def name_inputs(self) -> list[str]:
+        """Return the column of each of the model's inputs."""
+        return [encoding.column for encoding in self.encodings for _ in range(encoding.width)]
 
     def describe_forecast(self) -> dict[str, Any] | None:
         """Return the scores of repeating the last value, and whether the model sees it. None unless it forecasts."""
@@ -120,15 +161,27 @@ def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: boo
             fitted = feature.values[train]
             codes = np.unique(fitted[~np.isnan(fitted)].astype(np.int64))
             categories = tuple(feature.categories[code] for code in codes)
-        encodings.append(ColumnEncoding(feature.name, categories, compute_fill(feature, train) if impute else None))
+        if feature.is_id:
+            encodings.append(IdEncoding(feature.name, _keep_earlier_ids(feature.name, categories or ()), None))
+        else:
+            encodings.append(ColumnEncoding(feature.name, categories, compute_fill(feature, train) if impute else None))
     return tuple(encodings)
+
+
+def _keep_earlier_ids(column: str, ids: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the IDs of the run whose weights start this one, if any, because its embeddings are in their order."""
+    earlier = get_earlier_ids().get(column, ids)
+    if new := set(ids).difference(earlier):
+        message = "data.ids: note: the weights in `model.init` have no embedding for %s of %r, so these count as unseen"
+        log.warning(message, count_noun(len(new), "value"), column)
+    return earlier
 
 
 def apply_encodings(
     features: Sequence[FeatureColumn], encodings: Sequence[ColumnEncoding], dtype: npt.DTypeLike = np.float32
 ) -> npt.NDArray[Any]:
     """Return the matrix of inputs. Categories are matched by name, and an unknown one is encoded as all zeros."""
-    width = sum(1 if encoding.categories is None else len(encoding.categories) for encoding in encodings)
+    width = sum(encoding.width for encoding in encodings)
     # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
     x = np.empty((len(features[0].values), width), dtype, order="F")
     inputs = iter(x.T)
@@ -136,6 +189,11 @@ def apply_encodings(
         values = feature.values
         if encoding.categories is None:
             next(inputs)[:] = values if encoding.fill is None else np.where(np.isnan(values), encoding.fill, values)
+            continue
+        if isinstance(encoding, IdEncoding):
+            numbers = {name: number for number, name in enumerate(encoding.categories, 1)}
+            by_code = np.array([*(numbers.get(name, 0) for name in feature.categories or ()), 0])
+            next(inputs)[:] = by_code[np.nan_to_num(values, nan=-1).astype(np.int64)]
             continue
         codes = {name: code for code, name in enumerate(feature.categories or ())}
         for name in encoding.categories:

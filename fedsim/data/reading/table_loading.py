@@ -32,6 +32,7 @@ from fedsim.data.reading.table_encoding import (
     EncodedTable,
     apply_encodings,
     compute_fill,
+    count_ids,
     describe_untrained_features,
     drop_untrained_features,
     fit_encodings,
@@ -46,7 +47,7 @@ from fedsim.data.reading.table_parsing import (
     has_one_hot_label,
     has_pooled_split,
     is_forecast,
-    list_named_features,
+    list_named_inputs,
     parse_table,
     splits_by_time,
     uncache_if_large,
@@ -55,6 +56,7 @@ from fedsim.data.reading.table_pooled_split import check_client_count, choose_te
 from fedsim.data.reading.table_scaling import (
     Array,
     apply_scale,
+    divide_inputs,
     find_owners,
     fit_scale,
     is_damaged_by_float32,
@@ -89,7 +91,7 @@ def load_table(
             trained = set(clients)
             users = DataUsers(clients, tuple(name for name in names if name not in trained))
     del whole
-    table, untrained = drop_untrained_features(table, split, list_named_features(config))
+    table, untrained = drop_untrained_features(table, split, list_named_inputs(config))
     # Another seed, or `validation`, may leave out other columns than the scenario's warnings have named.
     if not table.announced.issuperset(untrained):
         table.announced.update(untrained)
@@ -117,7 +119,7 @@ def load_table(
     names = tuple(column.name for column in table.labels)
     label = names if table.more_labels else names[0]
     encoded = EncodedTable(**vars(split), label=label, encodings=encodings, client_ids=ids, details=details)
-    if config.window is not None or config.scale_label or config.normalise == "client" or is_precise:
+    if config.window is not None or config.scale_label or config.normalise == "client" or is_precise or config.ids:
         return _scale_and_cut(config, encoded, table, np.ascontiguousarray(x))
     assert split.test is not None, "`partition_arrays` always holds out a test set"
     divisor = config.divide_by or 1.0
@@ -147,13 +149,14 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
     if not table.has_target.all():
         _fill_labels(config, table, split, y.reshape(len(y), -1))
     details = split.details | {"divide_by": config.divide_by or 1.0}
-    x /= np.float32(details["divide_by"])
+    ids = count_ids(split.encodings)
+    divide_inputs(x, details["divide_by"], ids)
     training_rows = [list_fitting_rows(split)]
     if config.normalise == "client":
         require_owned_test_rows(split, owners)
         training_rows = list_training_rows(split)
     if config.normalise is not None:
-        details |= fit_scale(x, training_rows, config.normalise)
+        details |= fit_scale(x, training_rows, config.normalise, ids)
         apply_scale(x, details, owners)
     if config.scale_label:
         how = "client" if config.normalise == "client" else "channel"
@@ -175,12 +178,12 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
 def _fill_gaps(
     config: TableOptions, table: ParsedTable, split: Partitioned, columns: tuple[FeatureColumn, ...]
 ) -> tuple[tuple[FeatureColumn, ...], dict[str, Any]]:
-    """Return the filled columns, and each client's fill by column."""
+    """Return the filled columns, and each client's fill by column. A missing ID stays unknown."""
     recordings = _number_recordings(config, table)
     training_rows = list_training_rows(split)
     owners = find_owners(split, len(recordings))
-    fills = {column.name: fit_client_fills(column, training_rows) for column in columns}
-    return tuple(fill_gaps(column, recordings, owners, fills[column.name]) for column in columns), fills
+    fills = {column.name: fit_client_fills(column, training_rows) for column in columns if not column.is_id}
+    return tuple(one if one.is_id else fill_gaps(one, recordings, owners, fills[one.name]) for one in columns), fills
 
 
 def _fill_labels(config: TableOptions, table: ParsedTable, split: Partitioned, y: Array) -> None:
@@ -206,6 +209,8 @@ def split_table(
     """Return the table without the clients that `short_clients` drops, and the split of its rows."""
     split = split_rows(config, table, seed, folder, answers)
     reject_later_training_rows(config, table, split)
+    if config.ids and split.shift is not None:
+        raise ColumnError("partition", "would change the IDs in `data.ids` like other features; choose another")
     if validation is not None:
         # Feature noise must not reach the row numbers.
         unshifted = replace(split, shift=None)

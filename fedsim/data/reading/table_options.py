@@ -37,6 +37,11 @@ class TableOptions(DatasetConfig):
     exclude: Annotated[str, MinLen(1)] | tuple[str, ...] | None = field(default=None, metadata=ADDED_LATER)
     """Columns that are no features, even if `features` has them. In a pattern such as `label:*`, `*` stands for any
     text, and `?` for one character."""
+    ids: Annotated[str, MinLen(1)] | tuple[str, ...] | None = field(default=None, metadata=ADDED_LATER)
+    """Columns of categories for embeddings, by name or pattern, which may include `client`. They are features even if
+    `features` omits them, and are never scaled or one-hot encoded. The values in the training rows are numbered from 1.
+    Any other value is 0, and so is an empty cell under `missing: impute`. A run that starts from another run's weights
+    keeps that run's numbers."""
     one_hot_label: bool = field(default=False, metadata=ADDED_LATER)
     """Make one class of each column in `label`. A row without exactly one 1 in these columns has no label."""
     client: Annotated[str, MinLen(1)] | None = None

@@ -63,6 +63,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         has_one_hot_label(config),
         allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or texts),
         _choose_scaling(config),
+        list_id_columns(config),
     )
     hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in paths for path in members[key]]
     identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario()))
@@ -73,7 +74,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         names = (
             first,
             id_column,
-            (*list_named_features(config), *others, *time.columns, *filter(None, [time.recording])),
+            (*list_named_inputs(config), *others, *time.columns, *filter(None, [time.recording])),
         )
         try:
             files = []
@@ -134,6 +135,16 @@ def list_excluded(config: TableOptions) -> tuple[str, ...]:
     """Return the names or patterns in `exclude`."""
     names = config.exclude
     return (names,) if isinstance(names, str) else tuple(names or ())
+
+
+def list_id_columns(config: TableOptions) -> tuple[str, ...]:
+    """Return the names or patterns in `ids`."""
+    return (config.ids,) if isinstance(config.ids, str) else tuple(config.ids or ())
+
+
+def list_named_inputs(config: TableOptions) -> tuple[str, ...]:
+    """Return the names or patterns in `features` and `ids`."""
+    return *list_named_features(config), *list_id_columns(config)
 
 
 def has_one_hot_label(config: TableOptions) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -52,14 +52,27 @@ def is_damaged_by_float32(values: Array, owners: Array | None = None) -> bool:
     return bool(((error > _MAX_ROUNDING * std) & (std > FLOAT64_NOISE * np.abs(mean))).any())
 
 
-def fit_scale(values: Array, training_rows: Sequence[Ints], how: ChannelStatistics | str) -> dict[str, Any]:
-    """Return the `mean` and the `std` of each column as lists, which `how="client"` gives for each client."""
+def divide_inputs(x: Array, divisor: float, ids: Collection[int]) -> None:
+    """Apply `divide_by` in place to all columns but `ids`."""
+    divisors = np.full(x.shape[1], divisor, np.float32)
+    divisors[[*ids]] = 1
+    x /= divisors
+
+
+def fit_scale(
+    values: Array, training_rows: Sequence[Ints], how: ChannelStatistics | str, ids: Collection[int] = ()
+) -> dict[str, Any]:
+    """Return each column's `mean` and `std`, which `how="client"` gives for each client. Those of `ids` are 0 and 1."""
     if isinstance(how, ChannelStatistics):
-        statistics = np.array(how.to_arrays(values.shape[1]))
+        scaled = [column for column in range(values.shape[1]) if column not in ids]
+        statistics = np.empty((2, values.shape[1]))
+        statistics[:, scaled] = how.to_arrays(len(scaled))
     elif how == "client":
         statistics = np.stack([compute_channel_statistics(values, rows, 1.0) for rows in training_rows], 1)
     else:
         statistics = np.array(compute_channel_statistics(values, np.concatenate(training_rows), 1.0))
+    statistics[0][..., [*ids]] = 0
+    statistics[1][..., [*ids]] = 1
     mean, std = statistics.astype(values.dtype).tolist()
     return {"mean": mean, "std": std}
 

@@ -15,6 +15,7 @@ from fedsim.data.lazy import UNSCALED_BYTES, LazyArray, LazyData
 from fedsim.data.npz import Npz
 from fedsim.data.plugin import get_builtin_data_option
 from fedsim.data.reading.padding import find_padding_token, sample_examples
+from fedsim.data.reading.table_encoding import EncodedTable, count_ids
 from fedsim.data.reading.targets import Array, map_targets
 from fedsim.data.window_array import WindowArray
 from fedsim.engine.experiment.task_choice import TaskChoice
@@ -161,8 +162,10 @@ def _find_token_range(data: ClientData) -> tuple[int, int]:
 
 
 def fit_recurrent_model(scenario: Scenario, data: ClientData) -> Scenario:
-    """Tell the model `lstm` or `gru` what the data are like."""
+    """Tell the model which columns hold IDs, and tell `lstm` or `gru` what the sequences are like."""
     model = scenario.model
+    if isinstance(data, EncodedTable) and (ids := count_ids(data.encodings)):
+        return replace(scenario, model=replace(model, numbered_inputs=tuple(ids.items())))
     if not isinstance(model, RecurrentNetwork) or len(data.input_shape) > 2:
         return scenario
     targets = TargetSpec.from_data(data)

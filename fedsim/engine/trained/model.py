@@ -16,6 +16,7 @@ from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.model_input_fields import InputField, InputFields
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.quadratic import QuadraticData
+from fedsim.data.reading.table_encoding import count_ids, read_encodings
 from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
 from fedsim.engine.experiment.model_inputs import fit_recurrent_model
 from fedsim.engine.experiment.task_choice import TaskChoice
@@ -81,6 +82,8 @@ class TrainedModel:
         shapes = self.record["model"]
         if isinstance(config, RecurrentNetwork) and shapes["sequence"]:
             config = replace(config, form=SequenceForm(**shapes["sequence"]))
+        if ids := count_ids(read_encodings(self.record)):
+            config = replace(config, numbered_inputs=tuple(ids.items()))
         module = build_model(
             config,
             tuple(shapes["input_shape"]),

@@ -45,8 +45,7 @@ def call_model(module: nn.Module, x: Tensor, model_name: str) -> Any:
         if x.is_floating_point() and _NEEDS_INTEGERS.search(str(error)):
             raise ScenarioError(
                 f"model: {model_name} needs whole IDs, but its inputs are floats, as those of a table always are; "
-                "convert the IDs in `forward`, as in `x[:, 0].long()`, and do not scale them with `data.normalise` "
-                "or `data.divide_by`"
+                "convert the IDs in `forward`, as in `x[:, 0].long()`, and list their columns in `data.ids`"
             ) from error
         size = max((part.num_embeddings for part in module.modules() if isinstance(part, nn.Embedding)), default=None)
         if size is None or "out of range in self" not in str(error) or x.max() < size:

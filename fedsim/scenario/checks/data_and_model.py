@@ -10,8 +10,10 @@ from fedsim.data.table import Table
 from fedsim.data.traits import DataConfig, read_data_traits
 from fedsim.models.config import Model
 from fedsim.models.initialization import count_client_models
+from fedsim.models.mlp import DenseNetwork
 from fedsim.models.traits import read_model_traits
 from fedsim.participation import Participation
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.checks.consistency import check_float32_range, run_section_validation_method
 from fedsim.scenario.checks.probe import iterate_nested_participation_configs
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -151,6 +153,14 @@ def check_data_fits_float32(data: DataConfig, model: Model) -> ProblemIterator:
     yield from check_float32_range(traits.divide_by, ("data", "divide_by"))
     yield from check_float32_range(traits.centers, ("data", "centers"))
     yield from check_float32_range(read_model_traits(model).init, ("model", "init"))
+
+
+@register_check("data.ids")
+def require_model_that_embeds_ids(data: DataConfig, model: Model) -> ProblemIterator:
+    """Reject a built-in model that would take the numbers of IDs for measurements."""
+    if isinstance(data, Table) and not isinstance(model, DenseNetwork | PluginConfig):
+        advice = "use mlp, linear, linear-regression or a model of your own"
+        yield ("model", "name"), f"{model.name} cannot embed the columns in `data.ids`; {advice}"
 
 
 @register_check("data.normalise")

@@ -204,6 +204,8 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.normalise", "computes each column's mean and deviation from all examples of a client"
     if scenario.data.dataset == "table" and read_data_traits(scenario.data).scale_label:
         yield "data.scale_label", "computes the label's mean and deviation from the clients' data"
+    if scenario.data.dataset == "table" and read_data_traits(scenario.data).ids:
+        yield "data.ids", "lists the IDs that occur in all clients' data"
     if read_data_traits(scenario.data).missing == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
     if _balances_classes(scenario.task):

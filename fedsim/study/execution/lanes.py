@@ -15,6 +15,7 @@ from math import ceil
 from fedsim.analysis.run_result import RunResult
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core.wording import count_noun
+from fedsim.data.traits import read_data_traits
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.scenario import Scenario, to_mapping
@@ -46,6 +47,7 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
         scenario.engine.kind != "serial"
         or isinstance(scenario.strategy, Gossip)
         or scenario.model.training_kernel_name != "dense"
+        or read_data_traits(scenario.data).ids
     ):
         return None
     if (

@@ -43,6 +43,7 @@ from fedsim.scenario import (
     replace_paths_with_hashes,
     scenario_hash,
 )
+from fedsim.scenario.data_use import read_earlier_ids
 from fedsim.scenario.default_nodes import unset_gpu_nodes
 from fedsim.scenario.loading import use_python_objects_as_plugins
 from fedsim.scenario.passwords import remember_passwords
@@ -434,6 +435,7 @@ def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tupl
         None if scenario.task is None else scenario.task.positive,
         scenario.effective_data_seed,
         scenario.folder,
+        read_earlier_ids(scenario),
         [file for file in inputs if file.key[0] == "data"],
     )
 
