@@ -46,14 +46,22 @@ def check_study(scenario: Scenario, runs: Iterable[Scenario], varied: Iterable[s
         section = warning.key.partition(".")[0]
         if not changed & {section, *_DEPENDENCIES.get(section, ())}:
             log.warning("%s", warning)
-    distinct = {repr((run.data, run.validation, run.model.initial_weights_source)): run for run in runs}
     with without_warnings():
-        for run in distinct.values():
-            check_for_leaks(run)
+        check_runs(runs)
 
 
-def check_for_leaks(scenario: Scenario) -> None:
-    """Refuse leaks and ambiguous labels in the user's table, arrays or warm start. Leave other errors to the run."""
+def check_runs(runs: Iterable[Scenario]) -> None:
+    """Refuse leaks and ambiguous labels, once for all runs that read their data alike."""
+    distinct: dict[str, Scenario] = {}
+    for run in runs:
+        model = run.model.name, run.model.initial_weights_source
+        distinct.setdefault(repr((run.data, run.data_seed, run.validation, run.evaluate, run.task, model)), run)
+    for run in distinct.values():
+        _check_run(run)
+
+
+def _check_run(scenario: Scenario) -> None:
+    """Check the user's table, arrays or warm start. Leave other errors to the run."""
     refusal: ScenarioError | None = None
     with suppress(FedsimError):
         try:

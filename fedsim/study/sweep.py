@@ -43,7 +43,7 @@ from fedsim.study.execution.run_execution import (
     lock_study_folder,
 )
 from fedsim.study.execution.runner import StudyRunner
-from fedsim.study.score_choice import complete_target, warn_of_unchosen_score
+from fedsim.study.score_choice import complete_target
 from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
 from fedsim.study.sweep_trials import (
     ProposedRun,
@@ -245,8 +245,6 @@ def sweep(
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
     varied = [*(scenario.sweep or ()), *(() if search is None else search.search_space)]
     check_study(scenario, (run.scenario for run in plan), varied)
-    if search is None or search.options.metric is None:
-        warn_of_unchosen_score((run.scenario for run in plan), None if search is None else "sweep.metric:")
     if target is not None:
         target = complete_target(target, plan[0].scenario)
         check_ranked_metric("--target", target.metric, [run.scenario for run in plan], target.value)

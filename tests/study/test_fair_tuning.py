@@ -155,19 +155,16 @@ def shorten(length):
     }
 
 
-@pytest.mark.parametrize(
-    ("changes", "word"),
-    [
-        ({"data": SPLIT_BY_FEDSIM["npz"]}, "test_per_client"),
-        ({"evaluate": {"clients": "all", "held_out": 0.25}}, "evaluate.held_out"),
-        ({"data": {"dataset": "./mine.py:shuffled", "clients": 2}}, "test set"),
-        ({"data": {"dataset": "./mine.py:named", "clients": 2}}, "test set"),
-        (shorten(3), "client.schedule"),
-    ],
-)
-def test_what_tuning_cannot_promise_is_a_caveat(changes, word):
-    (caveat,) = plan(**changes).grid.caveats
-    assert word in caveat
+@pytest.mark.parametrize("name", ["shuffled", "named"])
+def test_a_dataset_that_may_split_itself_gets_one_seed(name):
+    part = plan(data={"dataset": f"./mine.py:{name}", "clients": 2})
+    assert_trials_meet_no_test_example(part)
+    assert not part.grid.caveats
+
+
+def test_a_schedule_that_outlasts_the_trials_is_a_caveat():
+    (caveat,) = plan(**shorten(3)).grid.caveats
+    assert "client.schedule" in caveat
 
 
 def test_a_schedule_that_follows_the_rounds_needs_no_caveat():

@@ -66,12 +66,21 @@ def _print_findings(scenario: Scenario, *, show: bool) -> None:
 
 def _check_data(scenario: Scenario) -> Scenario:
     """Make the choices that depend on the data, as a run would, and return the scenario with their keys."""
-    from fedsim.engine.trained.unseen_tests import keep_tests_unseen
-    from fedsim.study.checks import check_for_leaks
+    from fedsim.engine.trained.unseen_tests import keep_tests_unseen, without_warnings
+    from fedsim.scenario import expand_sweep
+    from fedsim.study.checks import check_runs
 
-    (scenario,) = keep_tests_unseen([scenario])
-    check_for_leaks(scenario)
-    return scenario
+    said: set[str] = set()
+    (single,) = keep_tests_unseen([scenario], said=said)
+    check_runs([single])
+    others = expand_sweep(scenario) if scenario.sweep else []
+    if scenario.origin is not None:
+        others += [variant.scenario for variant in scenario.origin.variants]
+        others += [setting.scenario for setting in scenario.origin.settings]
+    others = keep_tests_unseen(others, is_study=True, said=said)
+    with without_warnings():
+        check_runs(others)
+    return single
 
 
 def _check_tuning(scenario: Scenario) -> None:

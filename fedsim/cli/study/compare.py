@@ -24,6 +24,7 @@ from fedsim.cli.options import (
 from fedsim.cli.study.progress import (
     end_study,
     exit_on_interrupt_signal,
+    hide_scenario_warnings,
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
@@ -131,9 +132,6 @@ def compare(
             if personal is not None:
                 entries, overrides = add_personalization_variants(scenario, entries, personal, overrides)
             loaded = load_scenario_with_strategies(scenario, entries, overrides)
-    from fedsim.study.checks import check_study
-
-    check_study(loaded, [loaded])
     seed_list = choose_seeds(loaded, None if seeds is None else parse_seeds(seeds))
     is_serial = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     num_settings = max(1, len(loaded.origin.settings if loaded.origin is not None else ()))
@@ -159,6 +157,7 @@ def compare(
     line = ProgressLine()
     with (
         exit_on_interrupt_signal(),
+        hide_scenario_warnings(quiet),
         leave_limits_to_result(),
         nullcontext() if quiet or details else line.showing() as progress,
     ):

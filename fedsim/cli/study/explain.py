@@ -21,6 +21,7 @@ from fedsim.cli.options import (
 from fedsim.cli.study.progress import (
     end_study,
     exit_on_interrupt_signal,
+    hide_scenario_warnings,
     print_failed_runs,
     print_runs_without_clients,
 )
@@ -74,7 +75,11 @@ def explain(
     from fedsim.study.comparison.explain import explain as run_all
 
     line = ProgressLine()
-    with exit_on_interrupt_signal(), nullcontext() if quiet else line.showing() as progress:
+    with (
+        exit_on_interrupt_signal(),
+        hide_scenario_warnings(quiet),
+        nullcontext() if quiet else line.showing() as progress,
+    ):
         explanation = run_all(
             loaded,
             choose_seeds(loaded, None if seeds is None else parse_seeds(seeds)),

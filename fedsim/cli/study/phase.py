@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
-from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, print_failed_runs
+from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, hide_scenario_warnings, print_failed_runs
 
 
 def phase(
@@ -74,7 +74,7 @@ def phase(
     from fedsim.study.phase import phase as run_all
 
     loaded = load_phase_scenario(scenario, family, set_ or [])
-    with exit_on_interrupt_signal():
+    with exit_on_interrupt_signal(), hide_scenario_warnings(quiet):
         phase_map = run_all(
             loaded,
             x_axis,

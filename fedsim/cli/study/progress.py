@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -24,6 +25,17 @@ def exit_on_interrupt_signal() -> Iterator[None]:
     except Stopped as stop:
         typer.echo(f"{stop}; run the same command again to continue: finished runs are not repeated", err=True)
         raise typer.Exit(stop.exit_code) from None
+
+
+@contextmanager
+def hide_scenario_warnings(quiet: bool) -> Iterator[None]:
+    """Apply `--quiet` to what a study says about its scenario before it trains."""
+    checks = logging.getLogger("fedsim.study.checks")
+    checks.disabled = quiet
+    try:
+        yield
+    finally:
+        checks.disabled = False
 
 
 def print_run_outcome(label: str, outcome: RunResult, *, on_validation: bool = False) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, OverwriteStudyOption, ParallelOption, SetOption, collect_scenario_overrides
-from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal
+from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, hide_scenario_warnings
 from fedsim.core.wording import count_noun
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def reproduce(
     if not quiet:
         typer.echo("loading the data and planning the runs, which can take minutes for a large card", err=True)
     is_brief = bool(add) and not details
-    with exit_on_interrupt_signal(), leave_limits_to_result():
+    with exit_on_interrupt_signal(), hide_scenario_warnings(quiet), leave_limits_to_result():
         result = run(
             card,
             collect_scenario_overrides(set_, device),

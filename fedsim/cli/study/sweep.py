@@ -23,6 +23,7 @@ from fedsim.cli.study.compare import ANSWER_WIDTH
 from fedsim.cli.study.progress import (
     end_study,
     exit_on_interrupt_signal,
+    hide_scenario_warnings,
     print_failed_runs,
     print_run_outcome,
     print_runs_without_clients,
@@ -59,7 +60,7 @@ def sweep(
     from fedsim.study.execution.run_warnings import leave_limits_to_result
     from fedsim.study.sweep import sweep as run_all
 
-    with exit_on_interrupt_signal(), leave_limits_to_result():
+    with exit_on_interrupt_signal(), hide_scenario_warnings(quiet), leave_limits_to_result():
         result = run_all(
             scenario,
             collect_scenario_overrides(set_, device),

@@ -213,7 +213,7 @@ def _assemble_experiment(
 ) -> Experiment:
     held_out = None
     if scenario.evaluate.held_out is not None:
-        held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+        held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.effective_data_seed)
     # A method that takes examples for its server must meet the same devices as the others.
     read_labels = LabelReader(data)
     server_examples = None

@@ -549,7 +549,8 @@ class TaskChoice:
         targets = self._targets
         confirm = "set `task.move_targets: false` if they are not maps"
         if _is_scaled(targets):
-            return f"would move the targets of shape {targets.shape} as maps of their images; {confirm}, or true if they are"
+            problem = f"would move the targets of shape {targets.shape} as maps of their images"
+            return f"{problem}; {confirm}, or true if they are"
         may_be_map = len(targets.shape) > 1 or targets.size in (prod(targets.image_size), prod(targets.input_shape))
         if targets.pixel_axes or not may_be_map:
             return None

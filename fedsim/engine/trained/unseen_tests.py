@@ -23,7 +23,7 @@ from fedsim.data.traits import read_data_traits
 from fedsim.run_folder.discovery import find_source_run
 from fedsim.run_folder.formats.preprocessing import read_preprocessing
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
-from fedsim.scenario import Scenario, override
+from fedsim.scenario import Scenario, add_source_locations, override
 
 log = logging.getLogger(__name__)
 
@@ -32,17 +32,21 @@ _is_quiet: ContextVar[bool] = ContextVar("is_quiet", default=False)
 
 
 def keep_tests_unseen(
-    scenarios: Sequence[Scenario], *, is_study: bool = False, is_tuned: bool = False
+    scenarios: Sequence[Scenario], *, is_study: bool = False, is_tuned: bool = False, said: set[str] | None = None
 ) -> list[Scenario]:
     """Return the scenarios with those keys, and say so. If one holds out examples of its clients, all do alike.
 
     The runs of a study get other seeds later, so they take a source's split even if they have its seed. In a
-    tuned one, `validation` applies only to the trials.
+    tuned one, `validation` applies only to the trials. `said` collects the notes, so that no later call repeats them.
+
+    Raises
+    ------
+    LeakError : clients are scored, but have no test examples and cannot hold any out.
     """
-    notes: dict[str, None] = {}
+    notes = []
     lacking: dict[str, bool] = {}
 
-    def lacks_client_tests(scenario: Scenario) -> bool:
+    def lacks_client_tests(scenario: Scenario, *, is_scored: bool = False) -> bool:
         if scenario.evaluate.on_training_examples or read_data_traits(scenario.data).test_per_client is not None:
             return False
         # A Flower app reads its own training data.
@@ -50,24 +54,28 @@ def keep_tests_unseen(
             return False
         key = repr(scenario.data)
         if key not in lacking:
-            lacking[key] = _can_hold_out_client_tests(scenario)
+            lacking[key] = _can_hold_out_client_tests(scenario, is_scored=is_scored)
         return lacking[key]
 
-    scored = (one for one in scenarios if one.evaluate.clients is not None and not one.evaluate.shared_test)
-    holds_out = any((is_tuned or one.validation is None) and lacks_client_tests(one) for one in scored)
+    scored = [one for one in scenarios if one.evaluate.clients is not None and not one.evaluate.shared_test]
+    needs = [lacks_client_tests(one, is_scored=True) for one in scored if is_tuned or one.validation is None]
+    holds_out = any(needs)
     result = []
     for scenario in scenarios:
         keys: dict[str, Any] = {}
         if holds_out and lacks_client_tests(scenario):
             keys["data.test_per_client"] = DEFAULT_TEST_PER_CLIENT
             fact = "the clients have no test examples, so each holds out a fifth"
-            notes[f"data.test_per_client: note: {fact}; this key sets the fraction"] = None
+            notes.append(f"data.test_per_client: note: {fact}; this key sets the fraction")
         for key, value in _inherit_from_source(scenario, is_study=is_study):
             keys[key] = value
-            notes[f"{key}: note: is {value!r}, as for the run in `model.init`, whose weights depend on it"] = None
+            notes.append(f"{key}: note: is {value!r}, as for the run in `model.init`, whose weights depend on it")
         result.append(override(scenario, [*keys.items()]) if keys else scenario)
+    said = set() if said is None else said
     for note in notes:
-        log.warning("%s", note)
+        if note not in said:
+            said.add(note)
+            log.warning("%s", note)
     return result
 
 
@@ -77,7 +85,8 @@ def reject_scores_on_training_examples(scenario: Scenario, data: ClientData) -> 
         return
     key = "data.test_per_client" if _takes_test_per_client(scenario, data) else "validation"
     advice = f"set `{key}` to hold some out, or `evaluate.on_training_examples: true` to score their training examples"
-    raise LeakError(f"evaluate.clients: no test example belongs to a client; {advice}")
+    error = LeakError(f"evaluate.clients: no test example belongs to a client; {advice}")
+    raise add_source_locations(scenario, error)
 
 
 def _takes_test_per_client(scenario: Scenario, data: ClientData) -> bool:
@@ -87,11 +96,15 @@ def _takes_test_per_client(scenario: Scenario, data: ClientData) -> bool:
     return data.given_arrays is not None or not isinstance(scenario.data, CustomData)
 
 
-def _can_hold_out_client_tests(scenario: Scenario) -> bool:
+def _can_hold_out_client_tests(scenario: Scenario, *, is_scored: bool) -> bool:
     data = load_quietly(replace(scenario, validation=None, evaluate=replace(scenario.evaluate, shared_test=False)))
-    if data is None or get_own_test(data) is not None or not _takes_test_per_client(scenario, data):
+    if data is None or get_own_test(data) is not None:
         return False
-    return bool(data.num_examples.max() * DEFAULT_TEST_PER_CLIENT >= 1)
+    if _takes_test_per_client(scenario, data) and data.num_examples.max() * DEFAULT_TEST_PER_CLIENT >= 1:
+        return True
+    if is_scored:
+        reject_scores_on_training_examples(scenario, data)
+    return False
 
 
 def _inherit_from_source(scenario: Scenario, *, is_study: bool) -> Iterator[tuple[str, Any]]:

@@ -107,9 +107,9 @@ class WarmStart:
 
 def reject_leaks(experiment: Experiment) -> None:
     """Raise ScenarioError if a new run would be scored on examples that it or its source trains on."""
+    if experiment.client_evaluation is not None:
+        reject_scores_on_training_examples(experiment.scenario, experiment.data)
     try:
-        if experiment.client_evaluation is not None:
-            reject_scores_on_training_examples(experiment.scenario, experiment.data)
         reject_leaking_source(NewRun(experiment.scenario, experiment.data, experiment.inputs))
     except LeakError as error:
         raise add_source_locations(experiment.scenario, error) from None

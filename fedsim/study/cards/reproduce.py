@@ -369,6 +369,7 @@ def plan_card(
         None if card.target is None else TargetMetricValue(card.target.metric, card.target.value),
         request and replace(request, search=request.search or search),
         loads_data=True,
+        keeps_client_splits=card.shown_columns[0].startswith(("test_", "latest_test_")),
     )
 
 

@@ -35,6 +35,7 @@ from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
 from fedsim.store.missing_rounds import update_stored_plan
 from fedsim.store.service_sink import send_study_plan
+from fedsim.study.checks import check_study
 from fedsim.study.comparison.client_weights import note_equal_client_weights
 from fedsim.study.comparison.collapsed_choices import mark_collapsed_choices
 from fedsim.study.comparison.compared_methods import name_entries
@@ -57,10 +58,10 @@ from fedsim.study.execution.run_execution import (
 from fedsim.study.execution.run_warnings import UNCOUNTED, attribute_warnings
 from fedsim.study.execution.runner import StudyRunner
 from fedsim.study.execution.workers import WorkerPool, validate_runs_in_worker
-from fedsim.study.score_choice import complete_target, tune_for, warn_of_unchosen_score
+from fedsim.study.score_choice import complete_target, tune_for
 from fedsim.study.shared_metrics import share_metrics, warn_of_different_definitions
 from fedsim.study.tuning.failures import name_trial
-from fedsim.study.tuning.held_out import SplitFixer
+from fedsim.study.tuning.held_out import SplitFixer, reject_leaking_trials
 from fedsim.study.tuning.optimized_metric import (
     check_metric_is_reported,
     check_ranked_metric,
@@ -216,8 +217,7 @@ def open_comparison(
     warn_of_lost_values(scenario, "compare", {} if tune is None else tune.all_axes)
     warn_of_unused_seeds(scenario, seeds)
     warn_of_different_definitions(run.scenario for run in runs)
-    if metric is None:
-        warn_of_unchosen_score((run.scenario for run in runs), "--metric")
+    check_study(scenario, (run.scenario for run in runs))
     with lock_study_folder(out, f"{command}-{slugify(scenario.name)}", runs) as folder:
         yield plan, folder
 
@@ -272,12 +272,13 @@ def plan_comparison(
     tune: HyperparameterTuningOptions | None,
     *,
     loads_data: bool = False,
+    keeps_client_splits: bool = False,
 ) -> ComparisonPlan:
     """Build and check the scenario of each entry in each setting.
 
     A plan that will run needs `loads_data`, or tuning takes a custom dataset to have a test set of its own.
     """
-    splits = SplitFixer(loads_data)
+    splits = SplitFixer(loads_data, keeps_client_splits=keeps_client_splits)
     others = [setting.scenario for setting in list_settings(scenario) if setting.values]
     parts = [
         _plan_setting(setting, seeds, target, tune, list_setting_keys(scenario, setting), splits, others)
@@ -456,13 +457,14 @@ def _plan_setting(
         )
     entries = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     scenarios = share_metrics(_build_compared_scenarios(scenario, entries), others)
+    scenarios = splits.fix_all(scenarios, is_tuned=tune is not None)
     grid = None
     if tune is not None:
-        scenarios = {label: splits.fix(run) for label, run in scenarios.items()}
         written = find_explicitly_set_keys(scenario, entries)
         changed = find_explicitly_set_keys(replace(scenario, origin=None), entries)
         kept = free_default_options(tune, scenarios, written, changed)
         grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys)
+        reject_leaking_trials(grid)
         caveats = [caveat for label in grid.searches for caveat in splits.list_caveats(scenarios[label])]
         caveats += [caveat for search in grid.searches.values() for caveat in search.list_caveats()]
         grid = replace(grid, setting=setting.name, caveats=tuple(dict.fromkeys(caveats)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import reduce
@@ -23,7 +24,13 @@ from fedsim.data.reading.table_parsing import splits_by_time
 from fedsim.data.table import Table
 from fedsim.data.time_split import LeakError
 from fedsim.data.traits import read_data_traits
+from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.scenario import Scenario, override
+from fedsim.study.tuning.planning import TuningGrid
+
+log = logging.getLogger(__name__)
+
+HELD_OUT_SUFFIX = "_held_out"
 
 
 def _is_split_by_time(scenario: Scenario) -> bool:
@@ -35,9 +42,20 @@ def _redraws_own_tests(scenario: Scenario) -> bool:
     return bool(read_data_traits(scenario.data).test_per_client) and not _is_split_by_time(scenario)
 
 
-def reject_other_splits(trial: Scenario, whole: Scenario) -> None:
-    """Raise LeakError if `tune.trials` gives the trials examples on which the comparison is scored."""
+def reject_leaking_trials(grid: TuningGrid) -> None:
+    """Raise LeakError if the trials would meet examples or clients on which the comparison is scored."""
+    metric = grid.request.metric
+    if metric is not None and metric.endswith(HELD_OUT_SUFFIX):
+        problem = f"{metric} would choose the settings on the clients that must stay unseen"
+        advice = f"tune for {metric.removesuffix(HELD_OUT_SUFFIX)}_mean"
+        raise LeakError(f"{grid.request.name_option('metric')}: {problem}; {advice}")
+    for point in grid.points:
+        _reject_other_splits(point.tuning_scenario, point.untuned_scenario)
+
+
+def _reject_other_splits(trial: Scenario, whole: Scenario) -> None:
     keys = ["data_seed", "data.test_fraction", "data.test_rows", "data.test_after", "data.split_by"]
+    keys.append(f"data.{get_split_seed_key(whole.data)}")
     if whole.data_seed is not None and whole.evaluate.clients is not None:
         keys += ["data.test_per_client", "data.clients", "data.partition", "evaluate.held_out"]
     for key in keys:
@@ -55,15 +73,21 @@ class SplitFixer:
     common test set.
     """
 
-    def __init__(self, loads_data: bool, *, keeps_client_splits: bool = True) -> None:
+    def __init__(self, loads_data: bool, *, keeps_client_splits: bool = False) -> None:
         self._loads_data = loads_data
         self._keeps_client_splits = keeps_client_splits
         self._hashes: dict[tuple[str, int], bytes] = {}
+        self._said: set[str] = set()
 
-    def fix_all(self, scenarios: Mapping[str, Scenario]) -> dict[str, Scenario]:
-        """Fix the entries of a comparison alike, since they must share their data."""
-        fixes_clients = any(map(self._draws_client_tests, scenarios.values()))
-        return {label: self.fix(one, fixes_clients=fixes_clients) for label, one in scenarios.items()}
+    def fix_all(self, scenarios: Mapping[str, Scenario], *, is_tuned: bool) -> dict[str, Scenario]:
+        """Give the entries of a comparison their test examples alike, since they must share their data."""
+        runs = list(scenarios.values())
+        if self._loads_data:
+            runs = keep_tests_unseen(runs, is_study=True, is_tuned=is_tuned, said=self._said)
+        if is_tuned:
+            fixes_clients = any(map(self._draws_client_tests, runs))
+            runs = [self.fix(run, fixes_clients=fixes_clients) for run in runs]
+        return dict(zip(scenarios, runs, strict=True))
 
     def fix(self, scenario: Scenario, *, fixes_clients: bool = False) -> Scenario:
         """Set `data_seed` or `data.test_split_seed` if it matters. Data with their own test set keep their hash."""
@@ -76,6 +100,10 @@ class SplitFixer:
             # A custom dataset may draw its test set itself.
             if not isinstance(fixed.data, CustomData) or not self._differ(fixed, replace(fixed, seed=fixed.seed ^ 1)):
                 return fixed
+        note = "data_seed: note: all seeds share one split of the data, which tuning must not see; this key draws it"
+        if self._loads_data and note not in self._said:
+            self._said.add(note)
+            log.warning("%s", note)
         return override(scenario, [("data_seed", scenario.seed)])
 
     def _draws_client_tests(self, scenario: Scenario) -> bool:

@@ -127,9 +127,6 @@ class MethodSearch:
                     f"The trials end after {trial.rounds} of the {length} rounds of `{key}`, before its rate has "
                     'decayed; write `rounds: "${rounds}"` in the schedule.'
                 )
-        for key in ("data.test_fraction", "data.test_rows", "data.test_after"):
-            if _get_by_dotted_key(trial, key) != _get_by_dotted_key(whole, key):
-                yield f"The trials have another `{key}`, so tuning may have used test examples."
 
     def _is_valid(self, point: Point) -> bool:
         try:
