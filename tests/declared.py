@@ -48,7 +48,7 @@ def pytest_addoption(parser):
 
 def pytest_configure(config):
     config.addinivalue_line(
-        "markers", "needs(*names): needs root, linux, torchscript, history, or programs of tests/needs.py"
+        "markers", "needs(*names): needs root, linux, torchscript, history, or another name of tests/needs.py"
     )
     config.pluginmanager.register(Guard(config))
 
@@ -110,7 +110,7 @@ class Guard:
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self, item):
         declared = list_needs(item)
-        if unknown := set(declared) - {"root", "linux", "torchscript", "history", *NEEDS}:
+        if unknown := set(declared) - {"root", "linux", "torchscript", "history", "heart-disease", *NEEDS}:
             pytest.fail(f"add {', '.join(unknown)} to NEEDS in tests/needs.py", pytrace=False)
         if missing := [text for text in map(_explain_missing, declared) if text]:
             # A newcomer may lack a program. CI installs them all, so there a skip would lose the test.

@@ -72,6 +72,8 @@ def explain_missing(name: str) -> str | None:
     if name == "history":
         command = ["git", "-C", os.path.dirname(__file__), "cat-file", "-e", LAST_RELEASE]
         return "the repository's history" if subprocess.run(command, capture_output=True).returncode else None
+    if name == "heart-disease":
+        return None if os.environ.get("FEDSIM_TEST_HEART") else "UCI's heart disease files in $FEDSIM_TEST_HEART"
     if name == "linux":
         return None if hasattr(os, "memfd_create") and os.path.isdir("/proc/self") else "Linux"
     return None if NEEDS[name].find() else f"{name} (on Debian: {NEEDS[name].packages})"

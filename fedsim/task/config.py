@@ -81,7 +81,7 @@ class LearningTask:
     positive: str | int | float | bool | None = field(default=None, metadata=ADDED_LATER)
     """The positive one of two classes, as the data write it. It becomes class 1 for the loss, the metrics and
     `predict`, and the other becomes class 0. The default is the larger number, or the later name in the alphabet.
-    If a score or a weight depends on it, names need this key, except for pairs such as `no` and `yes`.
+    If a score or a weight depends on it, this key is required, except for pairs such as 0 and 1, or `no` and `yes`.
     """
     output_scale: Scale | None = field(default=None, metadata=ADDED_LATER)
     """How a loss of your own reads the model's outputs: as `logits`, `probabilities` or `log_probabilities` of classes

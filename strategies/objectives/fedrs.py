@@ -6,7 +6,7 @@ the logits and n_c the number of the client's training examples of class c, the 
     alpha o_c  if n_c = 0,     o_c  otherwise
 
 The model must return logits, because a softmax loses their offset. fedsim refuses a loss that takes probabilities or
-their logarithms, and warns if the model ends in `log_softmax` under `cross_entropy`.
+their logarithms, and refuses a model that ends in `log_softmax` under `cross_entropy`.
 
 The authors' code scales by alpha + (1 - alpha) n_c / max n instead, and fluke treats up to two examples as none.
 """

@@ -1,6 +1,8 @@
 """The checks for leaks refuse no ordinary table, and take no feature from it."""
 
+import os
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -9,11 +11,14 @@ from sklearn import datasets
 
 from fedsim.cli import main
 from fedsim.data.sources import get_catalog
+from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 
 
 def assert_reads_as_it_is(data, features, caplog):
-    loaded = from_dict({"name": "s", "rounds": 1, "model": "linear", "data": {"clients": 2} | data}).load_data()
+    loaded = build_experiment(
+        from_dict({"name": "s", "rounds": 1, "model": "linear", "data": {"clients": 2} | data})
+    ).data
     columns = [one.column for one in loaded.encodings] if "path" in data else loaded.given_arrays.columns
     assert [*columns] == [*features]
     assert loaded.time_split is None
@@ -42,6 +47,17 @@ def test_the_downloaded_tables(name, tmp_path, monkeypatch, caplog):
     features = [f"c{number}" for number in range(pd.read_csv("t.csv").shape[1] - 1)]
     data = {"dataset": "table", "path": "t.csv", "columns": [*features, "y"], "label": "y", "features": "all"}
     assert_reads_as_it_is(data | {"missing": "impute"}, features, caplog)
+
+
+@pytest.mark.full
+@pytest.mark.needs("heart-disease")
+@pytest.mark.parametrize("hospital", ["cleveland", "hungarian", "switzerland", "va"])
+def test_the_heart_disease_files(hospital, caplog):
+    shutil.copy(Path(os.environ["FEDSIM_TEST_HEART"], f"processed.{hospital}.data"), "t.csv")
+    features = ["age", "sex", "cp", "trestbps", "chol", "fbs", "restecg"]
+    features += ["thalach", "exang", "oldpeak", "slope", "ca", "thal"]
+    data = {"dataset": "table", "path": "t.csv", "columns": [*features, "num"], "label": "num", "missing": "impute"}
+    assert_reads_as_it_is(data, features, caplog)
 
 
 def test_a_sorted_measurement_is_no_id(caplog):

@@ -93,3 +93,12 @@ def test_unshifted_targets():
     write_tokens(slice(-1))
     with pytest.raises(ScenarioError, match="shift them"):
         train(describe(TOKENS), model=create_tagger(padding_idx=0))
+
+
+def test_either_of_the_codes_1_and_2_may_be_positive():
+    write_labels([1, 2, 2])
+    with pytest.raises(ScenarioError, match=r"task\.positive: 1"):
+        build_experiment(from_dict(describe(ROWS, task={"metrics": ["recall"]})))
+    for positive, count in (1, 32), (2, 64):
+        data = build_experiment(from_dict(describe(ROWS, task={"metrics": ["recall"], "positive": positive}))).data
+        assert data.label_counts().sum(axis=0)[1] == count

@@ -604,10 +604,11 @@ class TableParser:
             advice = "choose a column of classes, or write numbers without units"
             raise ColumnError("label", f"{problem}, such as {classes[0][:40]!r}; {advice}")
         self._reject_doubtful_classes(classes)
-        if np.count_nonzero(values == values[-1]) == 1:  # "Average" may be a class, unless it only ends the table.
-            self._warn_about_summary_rows(
-                "label", [classes[int(values[-1])]], np.where(values == values[-1], 0, np.nan)
-            )
+        # "Average" may be a class, unless it only ends the table.
+        last = classes[int(values[-1])] if np.count_nonzero(values == values[-1]) == 1 else ""
+        if SUMMARY_NAME.fullmatch(last) and not self._is_confirmed(last):
+            problem = f"{last!r} in {self._describe_row_location(len(values) - 1)} may mark a row of totals"
+            _refuse("rename_labels", f"{problem}; remove the row, or write {{{last!r}: {last!r}}} for a class")
         return LabelColumn(column.name, values, classes)
 
     def _is_confirmed(self, label: str) -> bool:
@@ -645,7 +646,7 @@ class TableParser:
         if column.is_text.any() or not len(present):
             names, values = _encode_categories(texts, codes)
             self._warn_about_near_duplicate_categories("client", "client ids", names, "correct the file")
-            self._warn_about_summary_rows("client", names, values)
+            self._warn_about_summary_clients(names, values)
             return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = list(texts)
@@ -659,12 +660,12 @@ class TableParser:
         names, values = _encode_categories(ids, codes, order)
         return LabelColumn(column.name, values, names)
 
-    def _warn_about_summary_rows(self, key: str, names: Sequence[str], values: Vector) -> None:
+    def _warn_about_summary_clients(self, names: Sequence[str], values: Vector) -> None:
         for index, name in enumerate(names):
             if SUMMARY_NAME.fullmatch(name):
                 where = self._describe_row_location(int(np.argmax(values == index)))
-                problem = f"{name!r} in {where} is read as a {key}"
-                self._warnings.append((key, f"{problem}; remove the row if it holds totals or averages"))
+                problem = f"{name!r} in {where} is read as a client"
+                self._warnings.append(("client", f"{problem}; remove the row if it holds totals or averages"))
                 return
 
     def _warn_about_near_duplicate_categories(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:

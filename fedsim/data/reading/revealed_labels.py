@@ -17,7 +17,10 @@ _MIN_ROWS = 10
 _MIN_SERIAL_NUMBERS = 100
 _LABEL_PREFIX = re.compile(r"(?i)(labels?|targets?)[:_. -]")
 # A `price_index` and the gas `NO` are measurements.
-_ID_NAME = re.compile(r"(?i:(^|[\s_.-])(id|row|nr)|[\s_.-]no|^(row[\s_.-]?)?index|^#)$|[a-z]I[dD]$")
+_ID_NAME = re.compile(
+    r"(?i:(^|[\s_.-])(id|row|nr)|[\s_.-]no|^(row[\s_.-]?)?index|^#|^id[\s_.-].+"
+    r"|^(case|customer|patient|record|row|sample|serial|subject|user)[\s_.-]?(id|no|num|number))$|[a-z]I[dD]$"
+)
 _MEASURED_NAME = re.compile(
     r"(?i)(^|[\s_.-])(age|year|price|amount|dose|weight|height|length|size|score|temperature)s?($|[\s_.(-])"
 )
@@ -25,10 +28,15 @@ _MEASURED_NAME = re.compile(
 
 def is_row_id(name: str, values: Vector) -> bool:
     """Return whether numbers are consecutive integers, or nearly distinct ones that are named like an ID."""
-    if len(values) < _MIN_ROWS or not values[0].is_integer() or not np.array_equal(values, np.floor(values)):
+    if len(values) < _MIN_ROWS or float(values[0]) % 1 > 0:
+        return False
+    values = values[np.isfinite(values)]
+    if len(values) < _MIN_ROWS or not np.array_equal(values, np.floor(values)):
         return False
     if _ID_NAME.search(name):
-        return has_mostly_distinct_values(len(np.unique(values)), len(values))
+        # A frame's features are float32, in which neighboring long IDs have become equal.
+        is_rounded = bool(np.spacing(values.max()) > 1) and values.dtype == np.float32
+        return is_rounded or has_mostly_distinct_values(len(np.unique(values)), len(values))
     # A short table may well list each value of a range once.
     if _MEASURED_NAME.search(name) or (values.min() > 1 and len(values) < _MIN_SERIAL_NUMBERS):
         return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 from fedsim.core import ClientData, ScenarioError, TargetSpec
 from fedsim.core.outputs import Outputs
@@ -90,7 +91,7 @@ def list_one_sided_metrics(task: LearningTask, outputs: Outputs) -> list[str]:
 
 
 def find_doubtful_positive(task: LearningTask, outputs: Outputs, data: ClientData) -> Iterator[tuple[str, str]]:
-    """Yield a problem if only the alphabet made a class positive, and a score or a weight depends on that."""
+    """Yield a problem if only the order of the classes made one positive, and a score or a weight depends on that."""
     if task.positive is not None or not has_two_classes(data):
         return
     negative, positive = list_classes(data)
@@ -98,7 +99,7 @@ def find_doubtful_positive(task: LearningTask, outputs: Outputs, data: ClientDat
     pytorch = find_pytorch_loss(task.loss)
     if getattr(task.loss if pytorch is None else pytorch.module, "pos_weight", None) is not None:
         users.append("pos_weight")
-    if not users or not isinstance(positive, str) or positive < negative or _is_usual_pair(negative, positive):
+    if not users or _is_usual_pair(negative, positive):
         return
     counts = data.label_counts().sum(axis=0)
     rare = positive if counts[1] < counts[0] else negative
@@ -106,7 +107,13 @@ def find_doubtful_positive(task: LearningTask, outputs: Outputs, data: ClientDat
     yield "task.positive", f"{problem}; for the rarer class, write `task.positive: {rare!r}`"
 
 
-def _is_usual_pair(negative: str, positive: str) -> bool:
+def _is_usual_pair(negative: Any, positive: Any) -> bool:
+    # A pretrained head has put these in its own order.
+    if positive < negative:
+        return True
+    # Of the codes 1 and 2, either may mean ill.
+    if not isinstance(positive, str):
+        return bool(negative <= 0)
     negative = negative.casefold()
     positive = positive.casefold()
     is_negated = re.fullmatch(rf"no[nt]?[ _-]?{re.escape(positive)}", negative) is not None
