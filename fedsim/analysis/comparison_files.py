@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from html import escape
 from pathlib import Path
 
 from fedsim.analysis.comparison import Comparison
@@ -29,6 +30,7 @@ from fedsim.analysis.views.comparison import (
     list_bold,
     select_main_panels,
 )
+from fedsim.analysis.views.deployment import describe_deployments
 from fedsim.analysis.views.table import split_columns
 from fedsim.analysis.views.tuning import build_trials_table
 from fedsim.metrics.event_json import to_json_types
@@ -80,6 +82,9 @@ def write_comparison_files(comparison: Comparison) -> None:
         picture = render_panels_png("", plots, len(plots))
         sections.append(HtmlReportSection.from_picture(TITLE, "The recall of each class", picture))
     sections += write_tuning_report(comparison.folder, {"": comparison})
+    if deployments := describe_deployments(comparison):
+        blocks = (f"<h3>{escape(name)}</h3><pre>{escape(code)}</pre>" for name, code in deployments.items())
+        sections.append(HtmlReportSection("Deploy with Flower", "".join(blocks)))
     shown = select_main_panels(panels)
     picture = render_panels_png("", move_titles_to_axes(drop_notes(shown)))
     # The page's only intervals are those that decide, so its bands show the range of the seeds.

@@ -37,6 +37,7 @@ from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, INITIAL_MO
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.roster import Roster
+from fedsim.flower.sampling import Sampler
 from fedsim.graphs.listed_edges import ListedEdges
 from fedsim.metrics import new_run_id
 from fedsim.participation.schedules.file import SCHEDULE_FORMAT, write_npz_atomically
@@ -58,6 +59,7 @@ SCHEDULE_FILE = "schedule.npz"
 GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
 AVERAGE = "#average"
+AVAILABLE = "#available"
 CURRENT_INTEGERS = "#current_integers"
 """Missing in a state of release 0.6, which may have kept the initial integers."""
 
@@ -190,8 +192,8 @@ class Deployment:
         with _reading(self.path / INITIAL_MODEL_FILE):
             restore(from_safetensors((self.path / INITIAL_MODEL_FILE).read_bytes()))
 
-    def load(self, initial: ServerState, roster: Roster, stored: ClientFiles) -> ServerState:
-        """Return the state after the last finished round, and fill `roster` and `stored`."""
+    def load(self, initial: ServerState, roster: Roster, sampler: Sampler, stored: ClientFiles) -> ServerState:
+        """Return the state after the last finished round, and fill `roster`, `sampler` and `stored`."""
         if self.is_new:
             return initial
         with _reading(self._state_file):
@@ -206,6 +208,8 @@ class Deployment:
                 self.average[:] = arrays[AVERAGE]
             roster.restore(json.loads(arrays["#roster"].tobytes()))
             self._cohorts = arrays["#cohorts"]
+            if sampler.selects:
+                sampler.restore(arrays.get(AVAILABLE, self._cohorts))
             self.last_seen = arrays["#last_seen"]
             files = {client: self._get_client_file(stored, client) for client in arrays["#stored"].tolist()}
         for client, file in files.items():
@@ -216,7 +220,7 @@ class Deployment:
         self._publish(state, roster, stored)
         return state
 
-    def save(self, cohort: Ids, state: ServerState, roster: Roster, stored: ClientFiles) -> None:
+    def save(self, cohort: Ids, state: ServerState, roster: Roster, sampler: Sampler, stored: ClientFiles) -> None:
         """Finish a round."""
         self.folder.check_lock_held()
         self.last_seen[cohort] = self.rounds + 1
@@ -234,6 +238,8 @@ class Deployment:
         }
         if self.average is not None:
             progress[AVERAGE] = self.average
+        if sampler.selects:
+            progress[AVAILABLE] = np.array(sampler.history)
         write_npz_atomically(self._state_file, {**pack_state(state), **progress})
         self._cohorts = cohorts
         self._publish(state, roster, stored)

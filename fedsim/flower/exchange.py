@@ -25,10 +25,12 @@ class Exchange:
     round: int
     grid: Grid
     content: RecordDict
-    sampled: set[int]
     ttl: float | None
     used_groups: set[str]
     """The group IDs with which the messages of all rounds are known to have left."""
+    sampled: set[int] = field(default_factory=set)
+    is_settled: bool = False
+    """Whether `sampled` is final. Until then, a new node only says who it is."""
     sent: dict[int, Message] = field(default_factory=dict)
     problems: dict[int, str] = field(default_factory=dict)
     updates: dict[int, ClientUpdate] = field(default_factory=dict)

@@ -16,12 +16,13 @@ from flwr.app import ArrayRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fedsim.core import Cohort, EnvironmentInfo, Population, ScenarioError
-from fedsim.core.contracts import Diagnostics, Ids, Vector
+from fedsim.core.contracts import Diagnostics, Vector
 from fedsim.core.rng import Mask
 from fedsim.flower.client_models import ClientModel, ClientModels
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.replies import ClientUpdate
 from fedsim.flower.rounds import DeployedStrategy
+from fedsim.flower.sampling import Sampler
 from fedsim.flower.wrappers import NoiseWrapper
 from fedsim.graphs.topology import EdgeList, list_edges
 from fedsim.metrics.measured.gossip import ISOLATED_FRACTION
@@ -69,14 +70,14 @@ class ServerAppGossip(DeployedStrategy):
         self,
         rule: Gossip,
         population: Population,
-        choose: Callable[[int], Ids],
+        sampler: Sampler,
         evaluation: FedAvg,
         *,
         world: EnvironmentInfo,
         initial_models: InitialModels | None = None,
         **options: Any,
     ) -> None:
-        super().__init__(rule, population, choose, evaluation, **options)
+        super().__init__(rule, population, sampler, evaluation, **options)
         self._world = world
         self._initial_models = initial_models
         self._starts: dict[int, ClientModel] = {}

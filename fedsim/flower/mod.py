@@ -20,6 +20,8 @@ RECORD = "fedsim"
 """A reply's record has `key` and `identity`. It has `skipped` if the client was not sampled."""
 PARTITION_KEY = "partition-id"
 UNSAMPLED = " unless "
+ANYONE = ""
+"""Among the unsampled identities, it stands for all."""
 
 
 def build_group_id(round: int, unsampled: Sequence[str]) -> str:
@@ -60,7 +62,7 @@ def identity_mod(key: str = PARTITION_KEY) -> Mod:
         identity = str(context.node_config[key])
         record = ConfigRecord({"key": key, "identity": identity})
         unsampled = _read_unsampled(message)
-        if isinstance(unsampled, list) and identity in unsampled:
+        if isinstance(unsampled, list) and (identity in unsampled or ANYONE in unsampled):
             record["skipped"] = True
             return Message(RecordDict({RECORD: record}), reply_to=message)
         reply = call_next(message, context)

@@ -42,19 +42,19 @@ class Roster:
         self._nodes: dict[int, _Node] = {}
         self._live: dict[int, _Node] = {}
         self._time = 0
-        self._has_mod = False
+        self.has_mod = False
 
     def to_json(self) -> dict[str, Any]:
         """Return what `restore` needs."""
         nodes = [[id, asdict(node)] for id, node in self._nodes.items()]
-        return {"owners": self.owners, "nodes": nodes, "time": self._time, "has_mod": self._has_mod}
+        return {"owners": self.owners, "nodes": nodes, "time": self._time, "has_mod": self.has_mod}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue from the result of `to_json`."""
         self.owners = saved["owners"]
         self._nodes = {id: _Node(**fields) for id, fields in saved["nodes"]}
         self._time = saved["time"]
-        self._has_mod = saved["has_mod"]
+        self.has_mod = saved["has_mod"]
 
     def connect(self, ids: Iterable[int]) -> None:
         """Begin a round with these nodes."""
@@ -75,6 +75,14 @@ class Roster:
         """Return whether a node may still report an identity."""
         return self._nodes[id].identity is None and not self._nodes[id].answered
 
+    def list_connected(self) -> list[int]:
+        """Return the clients that have a live node."""
+        return list(self._group_by_place(self._live))
+
+    def list_strangers(self) -> list[int]:
+        """Return the live nodes that may still report an identity."""
+        return list(filter(self.is_stranger, self._live))
+
     def list_unsampled(self, sampled: Collection[int]) -> list[str]:
         """Return the identities that need not train."""
         return [owner or str(place) for place, owner in enumerate(self.owners) if place not in sampled]
@@ -85,15 +93,15 @@ class Roster:
         for place, ids in self._group_by_place(self._live).items():
             if place in sampled:
                 recipients += [id for id in ids if not self.is_spare(id)] or ids
-        return recipients + [id for id in self._live if self._has_mod and self.is_stranger(id)]
+        return recipients + self.list_strangers() if self.has_mod else recipients
 
     def identify(self, id: int, key: str, identity: str) -> None:
         """Give a node the place of its identity, and displace an anonymous node from there."""
         node = self._nodes[id]
         if node.identity == identity:
             return
-        if not self._has_mod:
-            self._has_mod = True
+        if not self.has_mod:
+            self.has_mod = True
             for stranger in filter(self.is_stranger, self._nodes):
                 self._nodes[stranger].place = None
         node.identity = identity
@@ -132,7 +140,7 @@ class Roster:
         waiting = [
             node
             for node in self._live.values()
-            if node.place is None and node.identity is None and (node.answered or not self._has_mod)
+            if node.place is None and node.identity is None and (node.answered or not self.has_mod)
         ]
         if not waiting:
             return
@@ -187,7 +195,7 @@ class Roster:
         ]
         first_loss = min(last_signs, default=self._time)
         for id, node in self._live.items():
-            if node.identity is not None or node.is_reported or (self._has_mod and not node.answered):
+            if node.identity is not None or node.is_reported or (self.has_mod and not node.answered):
                 continue
             if node.place is None:
                 node.is_reported = True

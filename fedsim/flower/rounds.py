@@ -28,10 +28,11 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.flower.deployment import ClientFiles, Deployment, Saving, lock_folder
 from fedsim.flower.exchange import Exchange, compute_ttl
 from fedsim.flower.flat_model import FlatModel
-from fedsim.flower.mod import PARTITION_KEY, RECORD
+from fedsim.flower.mod import ANYONE, PARTITION_KEY, RECORD
 from fedsim.flower.replies import NUM_EXAMPLES_KEY, ClientUpdate, InvalidReplyError, average_metrics, read_metrics
 from fedsim.flower.reporting import Reporter
 from fedsim.flower.roster import USE_MOD, Roster
+from fedsim.flower.sampling import Sampler, count_fraction
 from fedsim.flower.wrappers import NoiseWrapper, find_callers
 from fedsim.metrics.measured.learning import LATEST
 from fedsim.server.base import RoundResult, ServerState
@@ -59,12 +60,13 @@ class DeployedStrategy(Strategy):
         self,
         rule: Any,
         population: Population,
-        choose: Callable[[int], Ids],
+        sampler: Sampler,
         evaluation: FedAvg,
         *,
         identities: Sequence[str] | None = None,
         saving: Saving | None = None,
         min_available_nodes: int = 0,
+        round_s: float = 0.0,
         checks_examples: bool = False,
         samples_by_default: bool = False,
         buffers: Sequence[str | int] | None = None,
@@ -72,11 +74,13 @@ class DeployedStrategy(Strategy):
     ) -> None:
         self.rule = rule
         self.population = population
-        self._sample_clients = choose
+        self._sampler = sampler
         self._evaluation = evaluation
         self._identities = identities
         self._saving = saving
         self._min_available_nodes = min_available_nodes
+        self._round_s = round_s
+        self._next_round_at = 0.0
         self._checks_examples = checks_examples
         self._samples_by_default = samples_by_default
         self._buffers = buffers
@@ -212,12 +216,14 @@ class DeployedStrategy(Strategy):
         app: dict[str, Any] = {"identities": self._identities, "train_config": train_config}
         if self._buffers:
             app["buffers"] = self._model.layout.buffers.names
+        if self._sampler.fraction < 1:
+            app["fraction_train"] = self._sampler.fraction
         with ExitStack() as stack:
             folder = lock_folder(self._saving.out)
             stack.callback(folder.release)
             deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app, self._average)
             self._prepare_folder(deployment)
-            self.state = deployment.load(self._state, self._roster, self._stored)
+            self.state = deployment.load(self._state, self._roster, self._sampler, self._stored)
             if num_rounds < deployment.rounds:
                 text = f"{folder.path} already has {deployment.rounds} rounds; ask for at least as many"
                 raise ScenarioError(f"num_rounds: is {num_rounds}, but {text}")
@@ -234,7 +240,7 @@ class DeployedStrategy(Strategy):
         self._reporter.add_app_metrics("server", metrics)
         self._reporter.end_round(round, self._outcome)
         if round:
-            self._reporter.deployment.save(self._cohort, self._state, self._roster, self._stored)
+            self._reporter.deployment.save(self._cohort, self._state, self._roster, self._sampler, self._stored)
 
     def _reset(self, arrays: ArrayRecord) -> ArrayRecord:
         positions: dict[str | int, str] = dict(enumerate(arrays))
@@ -242,6 +248,7 @@ class DeployedStrategy(Strategy):
         self._outcome = None
         self._has_trained = False
         self._used_groups = set()
+        self._sampler.restore([])
         arrays = self._initialize(arrays)
         if self._average_rounds is not None:
             self._average = self._state.params.copy()
@@ -276,10 +283,22 @@ class DeployedStrategy(Strategy):
         self._roster.place_anonymous_nodes()
         config["server-round"] = server_round
         content = RecordDict({"arrays": arrays, "config": config})
-        sampled = set(self._sample_clients(server_round).tolist())
         self._ttl = compute_ttl(self._timeout or callers.timeout)
-        self._exchange = Exchange(server_round, grid, content, sampled, self._ttl, self._used_groups)
+        self._exchange = Exchange(server_round, grid, content, self._ttl, self._used_groups)
+        self._sample()
         return self._ask_remaining_nodes()
+
+    def _sample(self) -> None:
+        """Choose the round's clients. A choice among the connected ones waits until each new node has said who it is.
+
+        Until a node has shown that the app has the mod, the guessed places decide, and a node without it trains.
+        """
+        exchange = self._exchange
+        has_new_nodes = not self._told_unsampled.issuperset(self._roster.list_strangers())
+        exchange.is_settled = not (self._sampler.selects and has_new_nodes and self._send is not None)
+        exchange.sampled = set()
+        if exchange.is_settled or not self._roster.has_mod:
+            exchange.sampled.update(self._sampler.choose(exchange.round, self._roster.list_connected()).tolist())
 
     def _set_noise(self, noise: NoiseWrapper | None, round: int) -> None:
         self._noise = noise
@@ -297,6 +316,8 @@ class DeployedStrategy(Strategy):
         self._has_waited = True
         needed = max(self._min_available_nodes, int(is_starting))
         wanted = self.population.num_clients if is_starting else 0
+        if not isinstance(grid, FlowerGridWithFixedNodes) and (early_s := self._next_round_at - time.monotonic()) > 0:
+            time.sleep(early_s)
         nodes = set(grid.get_node_ids())
         if len(nodes) < needed:
             log(INFO, "Waiting for nodes to connect: %d connected (minimum required: %d).", len(nodes), needed)
@@ -307,6 +328,7 @@ class DeployedStrategy(Strategy):
             nodes = set(grid.get_node_ids())
             if nodes != before:
                 last_change = time.monotonic()
+        self._next_round_at = time.monotonic() + self._round_s
         return nodes
 
     def _ask_remaining_nodes(self) -> list[Message]:
@@ -318,7 +340,10 @@ class DeployedStrategy(Strategy):
                 is_new = self._roster.is_stranger(node) and node not in self._told_unsampled
                 self._told_unsampled.add(node)
                 content, clients = self._address(node)
-                messages.append(exchange.ask(node, content, self._roster.list_unsampled(clients) if is_new else ()))
+                unsampled = []
+                if is_new:
+                    unsampled = self._roster.list_unsampled(clients) if exchange.is_settled else [ANYONE]
+                messages.append(exchange.ask(node, content, unsampled))
         return messages
 
     def _receive(self, replies: Iterable[Message]) -> None:
@@ -347,7 +372,12 @@ class DeployedStrategy(Strategy):
         self._receive(replies)
         # The first identities show that the sampled clients are on other nodes than assumed. A strategy that wraps
         # this one must see every reply, so only our own `start` asks those nodes now.
-        for _ in range(self._max_further_requests):
+        requests = self._max_further_requests
+        if not self._exchange.is_settled:
+            requests += 1
+        for _ in range(requests):
+            if not self._exchange.is_settled:
+                self._sample()
             if self._send is None or not (messages := self._ask_remaining_nodes()):
                 break
             self._receive(self._send(messages))
@@ -362,6 +392,7 @@ class DeployedStrategy(Strategy):
             self._set_noise(find_callers().noise, server_round)
         self._collect(replies)
         exchange.is_aggregated = True
+        self._sampler.end_round()
         exchange.close()
         senders = self._roster.end_round({*exchange.problems, *exchange.updates}, exchange.updates)
         updates = {client: exchange.updates[node] for client, node in senders.items() if client in exchange.sampled}
@@ -414,7 +445,8 @@ class DeployedStrategy(Strategy):
                 if reported != listed and self._is_first_warning(client):
                     advice = "correct the list" if self._roster.owners[client] else f"correct the list, or {USE_MOD}"
                     self._warn(f"client {client} reports {reported} examples, but num_examples has {listed}; {advice}")
-        if self._samples_by_default and len(updates) < len(self._exchange.sampled) and self._is_first_warning("twice"):
+        lacks_client = len(updates) < len(self._exchange.sampled) or self._sampler.has_drawn_absent_client
+        if self._samples_by_default and lacks_client and self._is_first_warning("twice"):
             self._warn(
                 "`probabilities` also samples the clients, and a sampled client is absent, so participation is thinned "
                 'twice; to train every connected client and only weight it, add participation={"kind": "full"}'
@@ -445,7 +477,7 @@ class DeployedStrategy(Strategy):
         if not fraction:
             return []
         nodes = [node for node in grid.get_node_ids() if not self._roster.is_spare(node)]
-        count = min(len(nodes), max(1, int(len(nodes) * fraction)))
+        count = min(len(nodes), count_fraction(fraction, len(nodes)))
         if self._average is not None:
             arrays = self._model.to_record(self._average)
         config["server-round"] = server_round

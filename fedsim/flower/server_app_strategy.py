@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,11 +11,12 @@ from flwr.app import ArrayRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from fedsim.core import Cohort, Population, Rule
-from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.contracts import Parameters
 from fedsim.core.update_age import read_max_update_age
 from fedsim.flower.deployment import Deployment
 from fedsim.flower.replies import ClientUpdate
 from fedsim.flower.rounds import DeployedStrategy
+from fedsim.flower.sampling import Sampler
 from fedsim.flower.updates import StoredUpdates
 from fedsim.flower.wrappers import NoiseWrapper
 from fedsim.plugins.extension_point import PluginConfig
@@ -30,9 +31,9 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
     _stored: StoredUpdates
 
     def __init__(
-        self, rule: Rule, population: Population, choose: Callable[[int], Ids], evaluation: FedAvg, **options: Any
+        self, rule: Rule, population: Population, sampler: Sampler, evaluation: FedAvg, **options: Any
     ) -> None:
-        DeployedStrategy.__init__(self, rule, population, choose, evaluation, **options)
+        DeployedStrategy.__init__(self, rule, population, sampler, evaluation, **options)
         is_saved = self._saving is not None
         RuleStrategy.__init__(self, rule, population, lambda round: self._cohort, 1, measures_variance=is_saved)
 

@@ -11,9 +11,11 @@ and `running_var`, and the arrays in `buffers`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from inspect import signature
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -21,20 +23,22 @@ import numpy as np
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError, Strategy
+from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError
 from fedsim.core.client_names import ClientNames
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.client_naming import naming_clients
 from fedsim.engine.experiment import compute_objective_weights
 from fedsim.flower.deployment import Saving
 from fedsim.flower.gossip import ServerAppGossip
+from fedsim.flower.sampling import Sampler
 from fedsim.flower.server_app_strategy import ServerAppStrategy as ServerAppStrategy
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.selector import reject_adaptive_selector
+from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario import Scenario, from_dict, override, scenario_hash
+from fedsim.scenario.checks.deployable import UNBOUNDED_NOISE, explain_undeployable
 from fedsim.scenario.checks.pace import reject_ready_pace
 from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.shorthands.fedprox import FedProx
 
 
 def strategy(
@@ -53,12 +57,15 @@ def strategy(
     buffers: Sequence[str | int] | None = None,
     initial_models: Callable[[int], ArrayRecord] | None = None,
     average_rounds: int | None = None,
+    fraction_train: float | None = None,
+    round_s: float | None = None,
     **options: Any,
 ) -> ServerAppStrategy | ServerAppGossip:
     """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules, or gossip.
 
     Each round's participants are drawn from the participation process, as in a fedsim run with the same seed.
-    A sampled client is absent if it is not connected, or does not deliver a valid reply in time.
+    Its `select` then chooses among the drawn clients that are connected. A sampled client is absent if it is not
+    connected, or does not deliver a valid reply in time.
 
     Each Flower node is one client. With `identity_mod` or under `fedsim flower-app`, a client's number is its
     `partition-id`. Otherwise new nodes are numbered in ascending order of their node IDs, which are random.
@@ -82,6 +89,8 @@ def strategy(
     initial_models : for gossip, maps a client's number to its first model. By default, all start from `initial_arrays`.
     average_rounds : as `server.average_rounds` in a scenario. `start` then evaluates and returns the average model. It
         also calls `evaluate_fn` with the latest model, and reports those metrics with the prefix `latest_`.
+    fraction_train : train this fraction of the connected clients, rounded down but at least one, instead of `select`.
+    round_s : start a round every this many seconds, or as soon as the one before has ended if that takes longer.
     options : the rule's options. If `name` is a `Rule` object, they override its fields.
 
     Returns
@@ -111,8 +120,7 @@ def strategy(
     if probabilities is not None and not is_numeric:
         options["probabilities"] = probabilities
     if options.get("server_noise", getattr(name, "server_noise", 0.0)):
-        text = "the noise needs a bound on the updates, but a ClientApp's updates are not clipped; remove this option"
-        raise ScenarioError(f"strategy.server_noise: {text}")
+        raise ScenarioError(UNBOUNDED_NOISE)
     own: dict[str, Any] = {
         "out": out,
         "metrics": metrics,
@@ -121,6 +129,8 @@ def strategy(
         "buffers": buffers,
         "initial_models": initial_models,
         "average_rounds": average_rounds,
+        "fraction_train": fraction_train,
+        "round_s": round_s,
     }
     own = {key: value for key, value in own.items() if value is not None}
     for key in list(own):
@@ -131,14 +141,15 @@ def strategy(
     # A graph's file may name the clients. Under a rule, a saved deployment has read its files by position.
     is_gossip = getattr(name, "name", name) == "gossip"
     names = ClientNames.create(_read_identities(identities, num_clients) if is_gossip else None)
-    with naming_clients(names):
+    fraction = own.pop("fraction_train", 1.0)
+    with naming_clients(names), _naming_arguments():
         scenario = _build_minimal_scenario(name, num_clients, participation, seed, options)
+        if problem := explain_undeployable(scenario.strategy):
+            raise ScenarioError(problem)
         if isinstance(scenario.strategy, Gossip):
             scenario = _prepare_gossip(scenario, own.pop("initial_models", None), options)
         elif "initial_models" in own:
             raise ScenarioError("initial_models: only gossip has a model for each client; remove this argument")
-        else:
-            _check_rule(scenario.strategy)
         settings = _read_deployment_options(scenario, num_clients, **own)
     rule = scenario.strategy
     if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
@@ -147,33 +158,53 @@ def strategy(
     reject_adaptive_selector(scenario.participation)
     reject_ready_pace(scenario.participation, "a Flower app")
     world = EnvironmentInfo(seed, num_clients, client_names=names)
-    process = scenario.participation.process(world)
+    if not isinstance(fraction, int | float) or not 0 < fraction <= 1:
+        raise ScenarioError(f"fraction_train: must be above 0 and at most 1, got {fraction!r}")
+    if fraction < 1 and scenario.participation.select is not None:
+        raise ScenarioError("fraction_train: participation.select also says how many clients train; remove one of them")
+    sampler = Sampler(scenario.participation, world, fraction)
     weights = compute_objective_weights(rule.weights, examples)
-    is_bernoulli = is_independent_bernoulli(scenario.participation)
+    is_bernoulli = is_independent_bernoulli(scenario.participation) and not sampler.selects
     population = Population(
-        examples, weights, process.probabilities, seed=seed, has_independent_participation=is_bernoulli
+        examples, weights, sampler.probabilities, seed=seed, has_independent_participation=is_bernoulli
     )
     evaluation = FedAvg(1.0, fraction_evaluate, 1, 1, 1)
     settings["checks_examples"] = num_examples is not None and len(examples) == num_clients
-    settings["samples_by_default"] = samples_by_default and bool(np.any(process.probabilities != 1))
+    settings["samples_by_default"] = samples_by_default and bool(np.any(np.asarray(given) != 1))
     if not isinstance(rule, Gossip):
         assert isinstance(rule, Rule)
-        return ServerAppStrategy(rule, population, process.cohort, evaluation, **settings)
+        return ServerAppStrategy(rule, population, sampler, evaluation, **settings)
     # With a hash, the graph is cached and its file is not read in every round.
     world = replace(world, input_hash=scenario_hash(scenario))
     return ServerAppGossip(
-        rule, population, process.cohort, evaluation, world=world, initial_models=initial_models, **settings
+        rule, population, sampler, evaluation, world=world, initial_models=initial_models, **settings
     )
+
+
+@contextmanager
+def _naming_arguments() -> Iterator[None]:
+    """The arguments are checked as a scenario's keys and overrides, which the caller has never written."""
+    try:
+        yield
+    except ScenarioError as error:
+        problems = []
+        for problem in error.problems:
+            key = problem.key
+            message = problem.message
+            if key.rpartition(".")[0] == "strategy" and message.startswith("unknown key"):
+                key = key.removeprefix("strategy.")
+                hint = did_you_mean(key, signature(strategy).parameters) or message.removeprefix("unknown key")
+                message = "unknown argument" + hint.replace("allowed here", "the rule's options are")
+            problems.append(replace(problem, file="fedsim.flower.strategy", column=0, key=key, message=message))
+        if not problems:
+            raise
+        raise ScenarioError(problems) from None
 
 
 def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping[str, Any]) -> Scenario:
     """Check gossip's options, and return a scenario that says how the clients start."""
     rule = scenario.strategy
     assert isinstance(rule, Gossip)
-    if rule.asynchronous is not None:
-        raise ScenarioError("strategy.asynchronous: a ServerApp runs synchronous rounds; remove this option")
-    if rule.tracking:
-        raise ScenarioError("strategy.tracking: changes the local steps, which the ClientApp controls; turn it off")
     if initial_models is not None and not callable(initial_models):
         text = f"must be a function from a client's number to its ArrayRecord, got {type(initial_models).__name__}"
         raise ScenarioError(f"initial_models: {text}")
@@ -183,27 +214,6 @@ def _prepare_gossip(scenario: Scenario, initial_models: object, options: Mapping
         text = f"is {rule.initialisation}, but the clients' first models are {start}; {advice}, or remove this option"
         raise ScenarioError(f"strategy.initialisation: {text}")
     return override(scenario, [("strategy.initialisation", start)])
-
-
-def _check_rule(rule: Strategy) -> None:
-    name = read_traits(rule).name or type(rule).__name__
-    if not isinstance(rule, Rule):
-        raise ScenarioError(
-            f"strategy: {name} cannot be used in your own ServerApp; "
-            "choose gossip, or one of fedsim's aggregation rules that train a single server model, such as fedavg"
-        )
-    if rule.get_correction() is not None or not rule.has_no_hooks:
-        raise ScenarioError(
-            f"strategy: {name} changes local training with client-side hooks, which a Flower ClientApp "
-            "does not run; use `fedsim run` instead"
-        )
-    if isinstance(rule, FedProx):
-        text = "add the proximal term in the ClientApp and use fedavg"
-        raise ScenarioError(f"strategy: {name} changes the clients' objective, which the ClientApp controls; {text}")
-    if rule.needs_steps:
-        raise ScenarioError(
-            f"strategy: {name} needs the number of local steps, which a ClientApp does not report; use `fedsim run`"
-        )
 
 
 def _read_identities(identities: Sequence[str | int] | None, num_clients: int) -> list[str] | None:
@@ -222,7 +232,10 @@ def _read_deployment_options(
     min_available_nodes: int = 0,
     buffers: Sequence[str | int] | None = None,
     average_rounds: int | None = None,
+    round_s: float = 0.0,
 ) -> dict[str, Any]:
+    if not isinstance(round_s, int | float) or not 0 <= round_s < inf:
+        raise ScenarioError(f"round_s: must be a number of seconds, got {round_s!r}")
     names = _read_identities(identities, num_clients)
     if min_available_nodes not in range(num_clients + 1):
         raise ScenarioError(f"min_available_nodes: must be from 0 to {num_clients}, got {min_available_nodes!r}")
@@ -241,6 +254,7 @@ def _read_deployment_options(
         "identities": names,
         "saving": saving,
         "min_available_nodes": min_available_nodes,
+        "round_s": round_s,
         "buffers": buffers,
         "average_rounds": None if isinstance(scenario.strategy, Gossip) else scenario.server.average_rounds,
     }

@@ -135,7 +135,7 @@ def test_options_apply_to_rule_name_and_rule_object(rule: Any) -> None:
 
 
 def test_invalid_options_and_unsupported_rules_are_rejected() -> None:
-    with pytest.raises(ScenarioError, match=r"strategy.bta: .*'beta'"):
+    with pytest.raises(ScenarioError, match=r"bta: .*'beta'"):
         fedsim.flower.strategy("fedstale", bta=0.5, probabilities=0.5, num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"did you mean 'fedstale'"):
         fedsim.flower.strategy("fedstal", num_clients=3)  # type: ignore[attr-defined]

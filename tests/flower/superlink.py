@@ -64,7 +64,8 @@ class SuperLink:
         node = message.metadata.dst_node_id
         if node in self.dead or node not in self.nodes:
             return create_message_error_unavailable_res_message(message.metadata, "node_unavail")
-        config = {"partition-id": self.nodes[node], "num-partitions": 3, "site": "zyxwvu"[self.nodes[node]]}
+        site = chr(ord("z") - self.nodes[node]) if self.nodes[node] < 26 else f"site {self.nodes[node]}"
+        config = {"partition-id": self.nodes[node], "num-partitions": 3, "site": site}
         context = self.contexts.setdefault(node, Context(1, node, config, RecordDict(), self.run_config))
         try:
             reply = (self.train if node in self.without_mod else self.app)(message, context)

@@ -248,6 +248,26 @@ def test_gossip_on_four_supernodes_survives_a_killed_node_and_a_killed_server(ex
     assert len(np.unique(replayed, axis=0)) == 4
 
 
+def test_two_of_three_connected_nodes_train_in_every_round_of_a_fleet_of_thirty(example):
+    script = SimpleNamespace(**runpy.run_path(str(example / "deploy.py")))
+    runs = example / "runs"
+    task = example / "app" / "regression" / "task.py"
+    task.write_text(task.read_text().replace("FEATURES = 3, 4", "FEATURES = 30, 4"))
+    server = task.with_name("server_app.py")
+    text = server.read_text().replace('"full"}', '"full", "select": {"size": 2}}')
+    server.write_text(text.replace("min_available_nodes=1", "min_available_nodes=3"))
+    with build_patient_federation(script, runs / "flower") as federation:
+        federation.start_superlink()
+        for client in (4, 17, 29):
+            federation.start_supernode(client)
+        config = {"out": str(runs / "deployed"), "strategy": "fedvarp", "num-server-rounds": 4, "timeout": 900}
+        federation.submit(example / "app", config).wait()
+    cohorts = read_cohorts(runs / "deployed")
+    assert [len(cohort) for cohort in cohorts] == [2] * 4
+    assert {client for cohort in cohorts for client in cohort} == {4, 17, 29}
+    assert_replay_gives_the_model(example, "deployed")
+
+
 def test_gossip_scenario_on_supernodes_gives_the_serial_results(tmp_path):
     script, file = SimpleNamespace(**runpy.run_path(str(EXAMPLE / "deploy.py"))), tmp_path / "s.yaml"
     returning = {"kind": "schedule", "cohorts": [[0], [0, 1]]}
