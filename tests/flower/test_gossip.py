@@ -210,7 +210,7 @@ def test_graph_file_may_name_the_identities(tmp_path):
     ("identities", "text", "options", "arcs"),
     [
         ("zyx", "x z\n", {}, 4 * [{(0, 2), (2, 0)}]),
-        ("201", "2 0\n", {"directed": True}, 4 * [{(0, 1)}]),
+        ("201", "2 0\n", {"directed": True, "client_ids": "names"}, 4 * [{(0, 1)}]),
         ("zyx", "<graphml><graph><node id='x'/></graph></graphml>", {}, 4 * [set()]),
         (
             "zyx",
