@@ -14,22 +14,26 @@ from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.views.chart import name_methods
 from fedsim.analysis.views.comparison import plot_metric
 from fedsim.analysis.views.table import Table
-from fedsim.metrics.catalog import read_catalog
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.forecast_summary import FORECAST, describe_naive_forecast
 from fedsim.metrics.main_metric import get_score
 from fedsim.metrics.registry import MAIN_METRICS, format_unit
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
+from fedsim.run_folder.reader import read_scenario_text
 from fedsim.store.run_folders import describe_run
 
 if TYPE_CHECKING:
     import pandas as pd
 
 
+def _open(summary: Summary, folder: Path) -> RunSet:
+    return RunSet(None, [describe_run(folder, summary, *read_scenario_text(folder))])
+
+
 def plot_run(summary: Summary, rounds: pd.DataFrame) -> Figure:
     """Return a matplotlib figure of one run's test metrics and training loss over the rounds."""
-    runs = RunSet(None, [describe_run(Path(summary.get("folder", "")), summary)])
+    runs = _open(summary, Path(summary.get("folder", "")))
     for metric, rows in rounds.groupby("metric"):
         runs.add_curves({(summary["run"], str(metric)): (rows["round"].to_numpy(), rows["value"].to_numpy())})
     results = Results(runs, {"": runs.runs}, any_data=True)
@@ -48,7 +52,7 @@ def render_run_html(run: str, folder: str, summary: Summary) -> str:
     if parent := summary.get("parent"):
         facts["branch of"] = f"{parent['run']}, after round {parent['round']}"
     rows = [(name, str(value)) for name, value in facts.items() if value is not None]
-    catalog = read_catalog([summary])
+    catalog = _open(summary, Path(folder)).catalog
     for name, value in summary.get("final", {}).items():
         if name != "round":
             unit = format_unit(name, catalog.define(name))

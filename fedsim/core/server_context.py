@@ -106,7 +106,10 @@ class ServerContext(ConstantDuringRun):
         return self._get_runner().predict(self._with_buffers(params), x)
 
     def score(self, examples: Examples, params: npt.ArrayLike | None = None) -> dict[str, float]:
-        """Return the task's `loss` and metrics, such as `accuracy`, on any examples."""
+        """Return the task's `loss` and metrics, such as `accuracy`, on any examples.
+
+        If each client scales its own label, only the test set and the server's examples have more than a `loss`.
+        """
         return self._get_runner().score(self._with_buffers(params), examples)
 
     def train(self, params: npt.ArrayLike | None = None, *, client: int | None = None, **settings: Any) -> _Flat:

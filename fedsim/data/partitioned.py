@@ -16,6 +16,7 @@ from fedsim.core.rng import Mask
 from fedsim.data.domains import ExampleDomains
 from fedsim.data.feature_shift import FeatureShift, rotate
 from fedsim.data.fingerprints import Fingerprints, fingerprint_arrays
+from fedsim.data.label_scale import LabelScale
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints, group_examples_by_client, shuffle_examples_within_groups
 from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.division import Division, Pool
@@ -76,6 +77,7 @@ class Partitioned:
     given_arrays : how the user's own arrays were read.
     fingerprints : the hashes by which a later run recognizes these examples.
     applied_encoding : the entries of preprocessing.json that a built-in table has already applied to `x` and `y`.
+    label_scale : what returns scaled targets to their unit, for the metrics.
     text_edition : the edition from which a text was read, if it has several.
 
     Examples
@@ -111,6 +113,7 @@ class Partitioned:
     given_arrays: GivenArrays | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     fingerprints: Fingerprints | None = field(default=None, kw_only=True, compare=False, metadata={"unhashed": True})
     applied_encoding: dict[str, Any] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
+    label_scale: LabelScale | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     text_edition: str = field(default="", kw_only=True, metadata={"unhashed": True})
 
     @property
@@ -202,6 +205,8 @@ class Partitioned:
         order, offsets = self.test_index
         # The test features are stored with their scaling applied.
         unscaled = replace(self, divisor=1.0, mean=None, std=None, clean_y=None, shift=None, domains=None)
+        if self.label_scale is not None:
+            unscaled = replace(unscaled, label_scale=replace(self.label_scale, rows=self.label_scale.test))
         return replace(unscaled, x=self.test.x, y=self.test.y, order=order, offsets=offsets, test_index=None)
 
     def label_counts(self, clients: Ints | None = None) -> Ints:

@@ -47,4 +47,6 @@ def take_server_examples(
     offsets = np.concatenate([[0], np.cumsum(sizes)])
     for array in (examples.x, examples.y, order, offsets):
         array.setflags(write=False)
+    if data.label_scale is not None:
+        data = replace(data, label_scale=replace(data.label_scale, server=data.label_scale.rows[data.order[taken]]))
     return replace(data, order=order, offsets=offsets), examples

@@ -41,6 +41,7 @@ _TASK_METRIC_NAME = re.compile(
 _LATER_SCORES = ("test_average_precision", "test_balanced_accuracy", "test_precision", "test_recall")
 """A user's code may report these names. A run's `definitions` list them if they are fedsim's."""
 _GROUP_SCORE_NAME = re.compile(r"group_(?:personal_)?([^.]+)\..+")
+IN_DEVIATIONS = ", in standard deviations"
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,8 @@ class MetricCatalog:
     """The metrics that all runs share, and those of one run's plugins and task. A name may end in a `.tag`.
 
     `returned` collects the names that the run's plugins return, which need no definition. `borrowed` has the names
-    of the metrics that come from another entry of the run's study.
+    of the metrics that come from another entry of the run's study. `unit_note` ends the title of each score that has
+    the label's unit.
 
     >>> catalog = MetricCatalog()
     >>> catalog.define("test_top_7").better, catalog.find("test_top_0"), catalog.require("probe_variance.mifa").unit
@@ -61,6 +63,7 @@ class MetricCatalog:
     task_metrics: Mapping[str, TaskMetric] = field(default_factory=dict)
     returned: set[str] = field(default_factory=set)
     borrowed: Set[str] = frozenset()
+    unit_note: str = ""
 
     @property
     def registered(self) -> dict[str, Metric]:
@@ -114,6 +117,12 @@ class MetricCatalog:
 
     def define(self, name: str) -> Metric:
         """Return a metric's definition, or a placeholder if it has none."""
+        metric = self._define(name)
+        if self.unit_note and has_label_unit(name):
+            return replace(metric, title=metric.display_name + self.unit_note)
+        return metric
+
+    def _define(self, name: str) -> Metric:
         if metric := self.find(name):
             return metric
         base = name.partition(".")[0]
@@ -176,11 +185,11 @@ class _StoredCatalog(MetricCatalog):
 
     summaries: Sequence[Summary] = ()
 
-    def define(self, name: str) -> Metric:
+    def _define(self, name: str) -> Metric:
         if self.is_built_in(name) and not self._is_replaced(name):
             return self._define_built_in(name)
         base = name.partition(".")[0]
-        metric = super().define(name)
+        metric = super()._define(name)
         for summary in self.summaries:
             better = _get(summary.get("better"), base)
             declared = _get(summary.get("declared_metrics"), base)
@@ -223,9 +232,9 @@ class _StoredCatalog(MetricCatalog):
                 better = _get(summary.get("better"), name)
                 better = better if better in get_args(MetricDirection) else None
                 return replace(
-                    super().define(name), meaning="a metric of the run", better=better, signed=True, most=inf
+                    super()._define(name), meaning="a metric of the run", better=better, signed=True, most=inf
                 )
-        return super().define(name)
+        return super()._define(name)
 
 
 def build_catalog(
@@ -250,9 +259,9 @@ def build_catalog(
     )
 
 
-def read_catalog(summaries: Iterable[Summary]) -> MetricCatalog:
+def read_catalog(summaries: Iterable[Summary], unit_note: str = "") -> MetricCatalog:
     """Return the catalog whose `define` follows these runs' summaries. The first run that declares a metric decides."""
-    return _StoredCatalog(summaries=[summary if isinstance(summary, Mapping) else {} for summary in summaries])
+    return _StoredCatalog(summaries=[one if isinstance(one, Mapping) else {} for one in summaries], unit_note=unit_note)
 
 
 def get_process_catalog() -> MetricCatalog:
@@ -264,6 +273,20 @@ def format_title(name: str, metric: Metric) -> str:
     """Return a metric's label with the name's tag, except for `this`, which means the run's own strategy."""
     tag = name.partition(".")[2]
     return metric.display_name if tag in ("", "this") else f"{metric.display_name}, {tag}"
+
+
+def has_label_unit(name: str) -> bool:
+    """Return whether a score of a regression changes with the label's unit. A user's metric is taken to.
+
+    >>> [has_label_unit(name) for name in ("client_mae_q10", "test_pinball", "test_loss", "test_r2", "group_weight.a")]
+    [True, True, False, False, False]
+    """
+    base = name.partition(".")[0]
+    parts = _TASK_METRIC_NAME.fullmatch(base) or _GROUP_SCORE_NAME.fullmatch(name)
+    if parts is None:
+        return False
+    score = parts[parts.lastindex or 0]
+    return score in ("mae", "mse", "rmse") or BUILT_IN.keys().isdisjoint((base, f"test_{score}"))
 
 
 def _is_group_metric(name: str) -> bool:

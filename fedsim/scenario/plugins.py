@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,8 @@ from typing import Any
 from fedsim.core import Strategy
 from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
-from fedsim.metrics.catalog import MetricCatalog, build_catalog
+from fedsim.data.table import Table
+from fedsim.metrics.catalog import IN_DEVIATIONS, MetricCatalog, build_catalog
 from fedsim.metrics.metric import Metric
 from fedsim.plugins.errors import InvalidPluginError, locate_error_in_user_code, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
@@ -40,7 +41,10 @@ def build_run_catalog(scenario: Scenario) -> MetricCatalog:
     """Return the catalog of the metrics that a run of this scenario can report."""
     files = [file for plugin in find_plugins(scenario).values() for file in _list_files(plugin)]
     other_files = [file for plugin in load_metric_plugins(scenario) for file in _list_files(plugin)]
-    return build_catalog(scenario.task, files, other_files)
+    catalog = build_catalog(scenario.task, files, other_files)
+    if isinstance(scenario.data, Table) and scenario.data.scale_scores:
+        return replace(catalog, unit_note=IN_DEVIATIONS)
+    return catalog
 
 
 def load_metric_plugins(scenario: Scenario) -> list[PluginRef]:

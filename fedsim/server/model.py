@@ -21,6 +21,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.data import get_input_dtype
 from fedsim.core.outputs import Outputs
 from fedsim.data import Partitioned
+from fedsim.data.label_scale import Conversion, LabelScale, get_label_scale
 from fedsim.models import Model
 from fedsim.models.modules.input_output_hooks import keep_requested_outputs, keeping_all_outputs
 from fedsim.models.modules.trial_run import trial_run
@@ -31,10 +32,11 @@ from fedsim.task.outputs import get_outputs
 class _AnyDataEvaluator(Evaluator):
     may_cache_features = False
 
-    def with_test_set(self, test: Examples) -> Evaluator:
+    def with_test_set(self, test: Examples, conversion: Conversion | None) -> Evaluator:
         batch_size = self.batch_size
         other = copy(self)
         other._test = test
+        other._test_conversion = conversion
         other._cached_batches = {}
         other._batch_size = batch_size
         return other
@@ -44,6 +46,14 @@ class _AnyDataEvaluator(Evaluator):
         with self._load_model_for_evaluation(params):
             batches = (copy_to_tensor(x[first : first + size], self._device) for first in range(0, len(x), size))
             return torch.cat([self._forward(batch) for batch in batches])
+
+
+class _LossOnly(dict[str, float]):
+    def __missing__(self, name: str) -> float:
+        raise KeyError(
+            f"{name}: each client scales its own label, so only the test set and the server's examples have scores in "
+            "its unit; use `loss`, or set `data.scale_scores: true`"
+        )
 
 
 @dataclass(eq=False)
@@ -124,7 +134,18 @@ class ServerModel:
         y = np.ascontiguousarray(y, np.int64) if self.data.num_classes else np.ascontiguousarray(y, np.float32)
         if len(x) != len(y):
             raise ValueError(f"there are {len(x)} inputs and {len(y)} targets")
-        return self._evaluator.with_test_set(Examples(x, y)).evaluate(self._build_full_model(model))
+        scale = get_label_scale(self.data)
+        conversion = None if scale is None else self._find_conversion(scale, y)
+        scores = self._evaluator.with_test_set(Examples(x, y), conversion).evaluate(self._build_full_model(model))
+        if scale is not None and conversion is None:
+            return _LossOnly(loss=scores["loss"])
+        return scores
+
+    def _find_conversion(self, scale: LabelScale, y: npt.NDArray[Any]) -> Conversion | None:
+        for known, conversion in ((self.data.test, scale.test), (self.examples, scale.server)):
+            if known is not None and np.array_equal(known.y, y):
+                return conversion
+        return scale.build_conversion(y)
 
     def train(self, model: Parameters, round: int, client: int | None, settings: dict[str, Any]) -> Parameters:
         """Return the delta of one local training."""

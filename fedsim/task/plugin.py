@@ -408,10 +408,9 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
     """
 
     def measure(self: Any, output: Tensor, y: Tensor) -> BatchStatistics:
-        is_float = np.full(
-            len(y), float(y.is_floating_point())
-        )  # statistics must be arrays, so the dtype flag is one too
-        return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), is_float
+        # Statistics must be arrays, so the targets' type is one too.
+        float_bytes = np.full(len(y), float(y.element_size() if y.is_floating_point() else 0))
+        return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), float_bytes
 
     def add(self: Any, one: BatchStatistics, other: BatchStatistics) -> BatchStatistics:
         return concatenate_statistics((one, other))
@@ -422,11 +421,14 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
     def value(self: Any, totals: BatchStatistics) -> float:
         import torch
 
-        output, y, is_float = totals
+        output, y, float_bytes = totals
+        dtype = torch.float64 if (float_bytes == 8).any() else torch.float32
         with running_user_code(str(plugin_ref.text)):
             instance = plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target
             instance = _copy_to_device(instance, "cpu")
             instance.reset()  # a given object is reused in every evaluation
+            if dtype == torch.float64:
+                instance.set_dtype(dtype)
             targets = torch.from_numpy(y)
             # bce passes binary targets as floats, but torchmetrics needs integers.
             is_classification = any(
@@ -434,8 +436,8 @@ def _wrap_torchmetrics_metric(plugin_ref: PluginRef) -> dict[str, Any]:
             )
             if is_classification and not bool((targets == targets.round()).all()):
                 targets = is_positive(targets)
-            labels = is_classification or not is_float.any()
-            instance.update(torch.from_numpy(output).float(), targets.long() if labels else targets.float())
+            labels = is_classification or not float_bytes.any()
+            instance.update(torch.from_numpy(output).to(dtype), targets.long() if labels else targets.to(dtype))
             return float(instance.compute())
 
     return {"measure": measure, "add": add, "add_all": add_all, "value": value}

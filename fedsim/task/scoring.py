@@ -64,9 +64,21 @@ class Scorer:
         kinds = self.find_output_kinds(output, y)
         return not is_built_in(metric) or "any" in kinds or not kinds.isdisjoint(metric.supported_output_kinds)
 
-    def measure(self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor) -> list[BatchStatistics]:
-        """Return each metric's statistics of one batch."""
-        return [self._measure_one(metric, *self.arrange(metric, output, y)) for metric in metrics]
+    def measure(
+        self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor, conversion: Tensor | None = None
+    ) -> list[BatchStatistics]:
+        """Return each metric's statistics of one batch. For `conversion`, see `fedsim.data.label_scale`."""
+        measured = []
+        for metric in metrics:
+            pair = self.arrange(metric, output, y)
+            # Only the loss knows what several outputs for one target mean, such as a mean and a log variance.
+            if conversion is not None and output.numel() == y.numel() and self._gets_predictions(metric):
+                pair = _unscale(*pair, conversion)
+            measured.append(self._measure_one(metric, *pair))
+        return measured
+
+    def _gets_predictions(self, metric: TaskMetric) -> bool:
+        return self.outputs.meaning == "numbers" and (is_built_in(metric) or self.outputs.scale == "linear")
 
     def _measure_one(self, metric: TaskMetric, output: Tensor, y: Tensor) -> BatchStatistics:
         if isinstance(metric, RankingMetric) and is_built_in(metric):
@@ -133,6 +145,13 @@ class Scorer:
         known = y != IGNORE_INDEX
         shape = (-1, *[1] * (y.ndim - 1))
         return output[known].view(shape), y[known].view(shape)
+
+
+def _unscale(predictions: Tensor, y: Tensor, conversion: Tensor) -> tuple[Tensor, Tensor]:
+    """Return both in the label's unit, in float64, because a label may be large next to its variation."""
+    labels, mean, std = conversion.double().unbind(1)
+    unscaled = predictions.double().reshape(labels.shape) * std + mean
+    return unscaled.reshape(predictions.shape), labels.reshape(y.shape).contiguous()
 
 
 def _reads_numbers(metric: TaskMetric) -> bool:

@@ -41,10 +41,10 @@ def isolate(run, *files):
     return fedsim.open_run("copy")
 
 
-def check_score(run, result, truth, scale=1.0):
+def check_score(run, result, truth):
     truth = np.asarray(truth)
     if "test_accuracy" not in run.final:
-        errors = (result.filter(like="prediction").to_numpy().reshape(truth.shape) - truth) / np.asarray(scale)
+        errors = result.filter(like="prediction").to_numpy().reshape(truth.shape) - truth
         assert np.abs(errors).mean() == pytest.approx(run.final["test_mae"], rel=1e-5)
         return
     assert (result.prediction == truth).mean() == pytest.approx(run.final["test_accuracy"])
@@ -64,14 +64,6 @@ def choose_options(pick, label):
         "missing": pick(["error", "drop", "impute"]),
         "missing_values": [-200],
     }
-
-
-def find_label_scale(options, training, sites):
-    if not options["scale_label"]:
-        return 1.0
-    if options["normalise"] == "client":
-        return training.groupby("site")[options["label"]].std(ddof=0).loc[sites]
-    return training[options["label"]].std(ddof=0)
 
 
 def present(frame, pick):
@@ -95,10 +87,8 @@ def test_tables(seed, train):
     task = {"task.loss": pick(["bce", "cross_entropy"])} if label == "risk" else {}
     run = isolate(train({"data": options, **task}, PLAIN), "log.csv", "test.csv")
     result = run.predict(present(test.drop(columns=label), pick)).set_axis(test.index).dropna()
-    if options["missing"] == "drop":
-        training = training[training.heat != -200].dropna()
     test = test.loc[result.index]
-    check_score(run, result, test[label], find_label_scale(options, training, test.site))
+    check_score(run, result, test[label])
 
 
 def test_windows(seed, train):
@@ -122,8 +112,7 @@ def test_windows(seed, train):
     assert sorted(result.index) == log.index[log.index % 40 >= window - 1].tolist()
     assert result.client.tolist() == log.site[result.index].tolist()
     result = result[np.isin(result.index % 40, range(30 + window - 1, 40 - horizon, stride))]
-    scale = find_label_scale(options, log[log.index % 40 < 30], result.client)
-    check_score(run, result, log[label][result.index + horizon], scale)
+    check_score(run, result, log[label][result.index + horizon])
 
 
 def test_arrays(seed, train):

@@ -6,10 +6,12 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from fedsim.metrics.catalog import IN_DEVIATIONS, has_label_unit
 from fedsim.metrics.class_scores import MACRO, POSITIVES
 from fedsim.store.database import RunRow
 
 _ONE_SIDED = re.compile(r"(?:^|_)(f1_binary|f1(?!_macro)|average_precision|recall|precision)(?:$|[_.])")
+MIXED_UNITS = "they are in standard deviations of the label, and other runs' are in its unit, so they are not ranked"
 
 
 class _Run(Protocol):
@@ -22,11 +24,39 @@ class _Run(Protocol):
     def get_summary_section(self, key: str) -> Mapping[str, Any]: ...
 
 
+def _has_scaled_scores(run: _Run) -> bool:
+    # A view reads the scenario as it was stored, and only a run with scores in the label's unit says `false`.
+    return run.settings.get("data.scale_label") == "true" and run.settings.get("data.scale_scores") != "false"
+
+
+def note_label_unit(runs: Sequence[_Run]) -> str:
+    """Return the end of a score's title if some runs have measured it on a scaled label, or else ""."""
+    are_scaled = {_has_scaled_scores(run) for run in runs if run.row.scenario}
+    if True not in are_scaled:
+        return ""
+    return ", partly in standard deviations" if False in are_scaled else IN_DEVIATIONS
+
+
+def _find_mixed_units(runs: Sequence[_Run], metric: str) -> dict[str, str]:
+    scaled = [run for run in runs if _has_scaled_scores(run)]
+    if metric.endswith("test_r2"):
+        # One scale for all clients leaves R^2 as it is.
+        scaled = [run for run in scaled if run.settings.get("data.normalise") == "client"]
+    if not scaled:
+        return {}
+    unscaled = {_name_label(run) for run in {*runs} - {*scaled}}
+    return {run.row.run: MIXED_UNITS for run in scaled if _name_label(run) in unscaled}
+
+
+def _name_label(run: _Run) -> str | None:
+    return run.settings.get("data.label") or run.settings.get("data.label.0")
+
+
 def find_mixed_definitions(runs: Sequence[_Run], metric: str) -> dict[str, str]:
     """Return why a metric cannot be ranked, by the id of each run whose rivals define it otherwise."""
     match = _ONE_SIDED.search(metric)
     if match is None:
-        return {}
+        return _find_mixed_units(runs, metric) if has_label_unit(metric) or metric.endswith("test_r2") else {}
     name = match[1]
     by_data: dict[frozenset[tuple[str, str]], dict[str, str]] = {}
     for run in runs:

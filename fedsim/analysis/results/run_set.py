@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.results.definitions import find_mixed_definitions
+from fedsim.analysis.results.definitions import find_mixed_definitions, note_label_unit
 from fedsim.analysis.results.methods import NUM_COLORS, assign_styles
 from fedsim.analysis.results.own_runs import PlannedRow
 from fedsim.analysis.results.recorded import RecordedRow
@@ -633,7 +633,7 @@ class RunSet:
     @cached_property
     def catalog(self) -> MetricCatalog:
         """The metrics as these runs declared them."""
-        return read_catalog(run.row.summary for run in self.runs)
+        return read_catalog((run.row.summary for run in self.runs), note_label_unit(self.runs))
 
     def define(self, metric: str) -> Metric:
         """Return a metric's declaration, also if only the runs know it."""

@@ -75,6 +75,8 @@ def find_option_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
         yield "client", f"{config.client} is already the label column; choose another column"
     if config.encoding is not None and not is_text_encoding(config.encoding):
         yield "encoding", f"{config.encoding!r} is not a text encoding; examples are utf-8, cp1251 and shift_jis"
+    if config.scale_scores and not config.scale_label:
+        yield "scale_scores", "applies only together with `scale_label`; set that, or remove this key"
     if config.delimiter in ('"', "\n", "\r"):
         yield "delimiter", "cannot be a quote or a line break"
 

@@ -14,6 +14,7 @@ from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.intended_use import list_fitting_rows
+from fedsim.data.label_scale import LabelScale
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
@@ -56,6 +57,7 @@ from fedsim.data.reading.table_pooled_split import check_client_count, choose_te
 from fedsim.data.reading.table_scaling import (
     Array,
     apply_scale,
+    build_conversion,
     divide_inputs,
     find_owners,
     fit_scale,
@@ -163,6 +165,9 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
         labels = y.reshape(len(y), -1)
         has_target = table.has_target
         details["label_scale"] = fit_scale(labels, [rows[has_target[rows]] for rows in training_rows], how)
+        if not config.scale_scores:
+            conversion = build_conversion(y, details["label_scale"], owners)
+            split = replace(split, label_scale=LabelScale(conversion, conversion[test_rows], how == "client"))
         apply_scale(labels, details["label_scale"], owners)
         y = y.astype(np.float32, copy=False)
     x = x.astype(np.float32, copy=False)

@@ -166,8 +166,15 @@ class TableOptions(DatasetConfig):
     """A longer step between two rows is a break, which no window spans. It is in seconds for dates, and otherwise in
     the unit of `time`. The default is 1.5 times each recording's median step."""
     scale_label: bool = field(default=False, metadata=ADDED_LATER)
-    """Standardize a numeric label with the training rows, by client under `normalise: client`. The loss and the metrics
-    are then in standard deviations."""
+    """Standardize a numeric label with the training rows, by client under `normalise: client`. The losses are then
+    those of the scaled label, and the metrics stay in the label's unit."""
+    scale_scores: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Under `scale_label`, also compute the metrics on the scaled label, so that errors are in standard deviations."""
+
+    def __post_init__(self) -> None:
+        # A scaled label states the unit of its scores, so that the hash and the saved scenario have it.
+        if not self.scale_scores:
+            object.__setattr__(self, "scale_scores", False if self.scale_label else None)
 
     @property
     def text_columns(self) -> dict[str, str]:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.data.label_scale import Conversion
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.normalization import FLOAT64_NOISE, ChannelStatistics, compute_channel_statistics
 from fedsim.data.reading.table_columns import ColumnError, Ints
@@ -84,6 +85,14 @@ def apply_scale(values: Array, scale: Mapping[str, Any], owners: Ints) -> None:
     for index, column in enumerate(values.T):
         column -= mean[clients, index]
         column /= std[clients, index]
+
+
+def build_conversion(y: Array, scale: Mapping[str, Any], owners: Ints) -> Conversion:
+    """Return the conversion of labels that `apply_scale` has not changed yet."""
+    mean, std = np.array([scale["mean"], scale["std"]], y.dtype)
+    clients = owners if mean.ndim == 2 else ...
+    parts = np.broadcast_arrays(y.reshape(len(y), -1), mean[clients], std[clients])
+    return np.stack(parts, 1).reshape(len(y), 3, *y.shape[1:])
 
 
 def find_owners(split: Partitioned, num_rows: int) -> Ints:

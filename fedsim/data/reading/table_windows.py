@@ -61,8 +61,14 @@ class WindowCutter:
         for array in (targets, order, offsets, test.y):
             array.setflags(write=False)
         details = {**split.details, "window": self.window, "stride": self.stride, "horizon": self.horizon}
+        scale = split.label_scale
         if self.horizon:
-            details["last_value"] = _score(y[test_starts + self.window - 1], test.y, split.num_classes)
+            labels = y if scale is None else scale.rows[:, 0]
+            last_rows = test_starts + self.window - 1
+            details["last_value"] = _score(labels[last_rows], labels[last_rows + self.horizon], split.num_classes)
+        if scale is not None:
+            conversion = scale.rows[self.span - 1 :]
+            scale = replace(scale, rows=conversion, test=conversion[test_starts])
         assert split.time_split is not None
         data = replace(
             split,
@@ -74,6 +80,7 @@ class WindowCutter:
             test=test,
             test_index=None,
             details=details,
+            label_scale=scale,
             time_split=TimeSplit((self.span - 1 + split.time_split.gap) // self.stride, split.time_split.recordings),
         )
         return replace(data, test_index=assign_test_examples(data, test_owners).test_index)
@@ -147,6 +154,7 @@ def _score(predicted: Array, y: Array, num_classes: int) -> dict[str, float]:
         return {"accuracy": float(np.mean(predicted == y, where=is_known))}
     errors = predicted.astype(np.float64) - y
     scores = {"mse": float(np.mean(errors**2)), "mae": float(np.abs(errors).mean())}
+    scores["rmse"] = scores["mse"] ** 0.5
     if y.ndim == 1 and np.ptp(y):
         scores["r2"] = 1 - scores["mse"] / float(y.var(dtype=np.float64))
     return scores

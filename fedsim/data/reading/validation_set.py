@@ -73,6 +73,8 @@ def use_validation_examples(
     if shift is not None and shift.turns is not None:
         shift = replace(shift, test_turns=shift.turns[rows])
     prints = split.fingerprints and replace(split.fingerprints, validation=split.fingerprints.rows[rows])
+    if split.label_scale is not None:
+        split = replace(split, label_scale=replace(split.label_scale, test=split.label_scale.rows[rows]))
     return replace(split, test=test, test_index=None, domains=domains, shift=shift, fingerprints=prints)
 
 

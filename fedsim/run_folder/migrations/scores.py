@@ -27,6 +27,12 @@ def keep_former_readings(scenario: dict[str, Any], stored: StoredRun) -> None:
             data["rename_labels"] = {name: name for name in doubtful} | (data.get("rename_labels") or {})
 
 
+def keep_scaled_scores(scenario: dict[str, Any], stored: StoredRun) -> None:
+    """The metrics of a scaled label were in standard deviations."""
+    if scenario["data"]["dataset"] == "table" and scenario["data"].get("scale_label"):
+        scenario["data"]["scale_scores"] = True
+
+
 def keep_former_task(scenario: dict[str, Any], stored: StoredRun) -> None:
     """Whole numbers were classes, the alphabet chose the positive one, padding counted, and accuracy ranked."""
     task = scenario.get("task") or {}
