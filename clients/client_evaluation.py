@@ -21,6 +21,7 @@ from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.data import get_own_test
 from fedsim.data import Partitioned
+from fedsim.data.label_scale import Conversion, get_label_scale
 from fedsim.task import TaskMetric
 from fedsim.task.metric import BatchStatistics
 
@@ -202,7 +203,7 @@ def _get_evaluation_data(evaluator: Evaluator) -> Any:
 
 def _iterate_evaluation_batches(
     evaluator: Evaluator, clients: Ids, chunks: range
-) -> Iterator[tuple[Examples | Batch, Ids]]:
+) -> Iterator[tuple[Examples | Batch, Ids, Conversion | None]]:
     """Cut the clients' examples into batches, and yield those numbered in `chunks`, with each example's client."""
     data = _get_evaluation_data(evaluator)
     size = evaluator.batch_size
@@ -210,14 +211,15 @@ def _iterate_evaluation_batches(
     dataset = evaluator.open_in_place(data)
     for number in chunks:
         batch = slice(number * size, (number + 1) * size)
+        conversion = _gather_conversion(data, owners[batch], positions[batch])
         if dataset is None:
-            yield _gather_examples(data, owners[batch], positions[batch]), owners[batch]
+            yield _gather_examples(data, owners[batch], positions[batch]), owners[batch], conversion
         else:
             rows = data.find_example_indices(owners[batch], positions[batch, None])[:, 0]
-            yield Batch(dataset.select_rows(rows), 0, len(rows)), owners[batch]
+            yield Batch(dataset.select_rows(rows), 0, len(rows)), owners[batch], conversion
 
 
-def _iterate_own_batches(evaluator: Evaluator, clients: Ids) -> Iterator[tuple[Examples, Ids, Ids]]:
+def _iterate_own_batches(evaluator: Evaluator, clients: Ids) -> Iterator[tuple[Examples, Ids, Ids, Conversion | None]]:
     """Cut each client's examples into batches, and yield them in blocks, as `evaluate_own_models` takes them."""
     data = _get_evaluation_data(evaluator)
     size = evaluator.batch_size
@@ -230,7 +232,8 @@ def _iterate_own_batches(evaluator: Evaluator, clients: Ids) -> Iterator[tuple[E
         last = int(bounds.searchsorted(bounds[first] + per_read, "right")) - 1
         read = slice(bounds[first], bounds[last])
         examples = _gather_examples(data, clients[rows[read]], positions[read])
-        yield examples, rows[bounds[first:last]], np.diff(bounds[first : last + 1])
+        conversion = _gather_conversion(data, clients[rows[read]], positions[read])
+        yield examples, rows[bounds[first:last]], np.diff(bounds[first : last + 1]), conversion
         first = last
 
 
@@ -238,6 +241,13 @@ def _list_examples(clients: Ids, counts: Ids) -> tuple[Ids, Ids]:
     """Return each example's client, and its position among that client's examples."""
     owners = np.repeat(clients, counts)
     return owners, np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
+
+
+def _gather_conversion(data: Any, owners: Ids, positions: Ids) -> Conversion | None:
+    if (scale := get_label_scale(data)) is None:
+        return None
+    conversion: Conversion = scale.rows[data.find_example_indices(owners, positions[:, None])[:, 0]]
+    return conversion
 
 
 def _gather_examples(data: ClientData, owners: Ids, positions: Ids) -> Examples:

@@ -50,6 +50,7 @@ from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.text_plan import TextPlan
 from fedsim.data import Partitioned, QuadraticData
+from fedsim.data.label_scale import Conversion, get_label_scale
 from fedsim.models import Model
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
@@ -162,6 +163,8 @@ class Evaluator:
                 "data: there is no test set, so the global model cannot be evaluated; provide test examples"
             )
         self._test = data.test
+        scale = get_label_scale(data)
+        self._test_conversion = None if scale is None else scale.test
         targets = TargetSpec.from_data(data)
         filled = (task or LearningTask()).fill_defaults(targets)
         assert filled.loss is not None
@@ -382,15 +385,15 @@ class Evaluator:
         return other
 
     def evaluate_per_client(
-        self, params: Parameters, batches: Iterable[tuple[Examples | Batch, Ids]]
+        self, params: Parameters, batches: Iterable[tuple[Examples | Batch, Ids, Conversion | None]]
     ) -> EvaluationChunkResults:
         """Measure the first metric of one model, and return (client, measurement) for each client in each batch.
 
-        Each item of `batches` holds some examples and the client ID of each example.
+        Each item of `batches` holds some examples, the client ID of each example, and their conversion.
         """
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._load_model_for_evaluation(params) as is_independent:
-            for examples, owners in batches:
+            for examples, owners, conversion in batches:
                 ends = np.append(np.flatnonzero(owners[1:] != owners[:-1]), len(owners) - 1)
                 clients = owners[ends]
                 sizes = ends - np.append(-1, ends[:-1])
@@ -399,7 +402,7 @@ class Evaluator:
                     continue
                 output, y = self._run_examples(examples)
                 outputs = [output] if self._counts_hits else output.split_with_sizes(sizes.tolist())
-                measurements += zip(clients.tolist(), self._measure_parts(outputs, y, sizes), strict=True)
+                measurements += zip(clients.tolist(), self._measure_parts(outputs, y, sizes, conversion), strict=True)
             return EvaluationChunkResults(measurements, is_independent())
 
     def _measure_texts(self, examples: Examples, sizes: Ids) -> Iterator[BatchStatistics]:
@@ -425,13 +428,13 @@ class Evaluator:
     def evaluate_own_models(
         self,
         models: Parameters,
-        blocks: Iterable[tuple[Examples, Ids, Ids]],
+        blocks: Iterable[tuple[Examples, Ids, Ids, Conversion | None]],
         predict: Callable[[nn.Module, Tensor], Tensor] | None = None,
     ) -> list[tuple[int, BatchStatistics]]:
         """Measure the first metric of many models, and return (row of the model, measurement) for each batch.
 
-        A block holds the examples of some batches, the row of `models` for each batch, and the batch sizes. `predict`
-        replaces the forward pass.
+        A block holds the examples of some batches, the row of `models` for each batch, the batch sizes, and the
+        examples' conversion. `predict` replaces the forward pass.
         """
         weights = list_trainable_parameters(self._module)
         flat = as_readonly_tensor(self.array_device.move_array(models), self._device)
@@ -454,7 +457,7 @@ class Evaluator:
 
         measurements: list[tuple[int, BatchStatistics]] = []
         with self._evaluating():
-            for examples, rows, sizes in blocks:
+            for examples, rows, sizes, conversion in blocks:
                 if self._token_scorer is not None and predict is None:
                     scores = self._measure_texts(examples, sizes)
                     for row in rows.tolist():
@@ -467,7 +470,7 @@ class Evaluator:
                     outputs = [compute_stacked_logits(stacks, x, rows, sizes)]
                 else:
                     outputs = map(compute_output, rows.tolist(), x.split_with_sizes(sizes.tolist()))
-                measured = self._measure_parts(outputs, copy_to_tensor(examples.y, self._device), sizes)
+                measured = self._measure_parts(outputs, copy_to_tensor(examples.y, self._device), sizes, conversion)
                 measurements += zip(rows.tolist(), measured, strict=True)
         return measurements
 
@@ -489,7 +492,9 @@ class Evaluator:
     def _read_trial_batch(self) -> Tensor:
         return copy_to_tensor(self._test.x[np.arange(TRIAL_EXAMPLES) % len(self._test)], self._device)
 
-    def _measure_parts(self, outputs: Iterable[Tensor], y: Tensor, sizes: Ids) -> Iterable[BatchStatistics]:
+    def _measure_parts(
+        self, outputs: Iterable[Tensor], y: Tensor, sizes: Ids, conversion: Conversion | None
+    ) -> Iterable[BatchStatistics]:
         """Measure the first metric on consecutive parts of the targets `y`, given each part's outputs and size.
 
         For counting hits, the outputs may be divided in any other way.
@@ -499,8 +504,17 @@ class Evaluator:
             hits = np.concatenate([_predict_classes(output) for output in outputs]) == y.cpu().numpy()
             counts = np.add.reduceat(hits, np.cumsum(sizes) - sizes, dtype=np.float64)
             return zip(counts, sizes.astype(np.float64), strict=True)
-        pairs = zip(outputs, y.split_with_sizes(sizes.tolist()), strict=True)
-        return [self._scorer.measure(self.metrics[:1], output, targets)[0] for output, targets in pairs]
+        parts = zip(outputs, y.split_with_sizes(sizes.tolist()), (np.cumsum(sizes) - sizes).tolist(), strict=True)
+        return [
+            self._measure(self.metrics[:1], output, targets, conversion, first)[0] for output, targets, first in parts
+        ]
+
+    def _measure(
+        self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor, conversion: Conversion | None, first: int
+    ) -> list[BatchStatistics]:
+        """Measure a batch that begins at row `first` of the conversion."""
+        own = None if conversion is None else torch.tensor(conversion[first : first + len(y)], device=self._device)
+        return self._scorer.measure(metrics, output, y, own)
 
     def get_fine_tuning_trainer(self, work: LocalTrainingConfig) -> Trainer:
         """Return the cached trainer that fine-tunes the model on each client before evaluation, with its own seed."""
@@ -528,6 +542,8 @@ class Evaluator:
             if self._token_scorer is not None:
                 scores = [self._token_scorer.score(self.metrics, *self._get_test_batch(number)) for number in chunks]
                 return EvaluationChunkResults(scores, is_independent())
+            # `zip` would keep the previous outputs alive.
+            firsts = (number * self.batch_size for number in chunks)
             for output, y, is_large in self._run_test_batches(chunks):
                 if self._loss.couples_examples:
                     outputs.append(output.float().cpu().numpy().copy())
@@ -535,7 +551,9 @@ class Evaluator:
                     counted = self._loss.compute_example_weights(y).double()
                     total = (self._loss.compute_per_example(output, y).double() * counted).sum()
                     losses.append(torch.stack([total, counted.sum()]))
-                measured.append(self._scorer.measure((*self.metrics, *further), output, y))
+                measured.append(
+                    self._measure((*self.metrics, *further), output, y, self._test_conversion, next(firsts))
+                )
                 del output  # Free large logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()

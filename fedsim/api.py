@@ -249,8 +249,8 @@ def compare(
         result.table["test_accuracy_difference"]
     """
     _reject_call_during_import()
+    from fedsim.analysis.results.target import parse_target
     from fedsim.study.comparison.compare import compare as run_all
-    from fedsim.study.comparison.compare import parse_target_metric_value
     from fedsim.study.comparison.notebook_progress import show_progress_in_notebook
     from fedsim.study.comparison.personalization_variants import add_personalization_variants
     from fedsim.study.comparison.seeds import choose_seeds
@@ -270,7 +270,7 @@ def compare(
             out=None if out is None else os.fspath(out),
             baseline=baseline,
             metric=metric,
-            target=None if target is None else parse_target_metric_value(target),
+            target=None if target is None else parse_target(target),
             last=last,
             tune=read_tuning_request(scenario, grid, tune_seeds, tune_metric),
             overwrite=overwrite,
@@ -409,7 +409,7 @@ def sweep(
         result.table
     """
     _reject_call_during_import()
-    from fedsim.study.comparison.compare import parse_target_metric_value
+    from fedsim.analysis.results.target import parse_target
     from fedsim.study.sweep import sweep as run_all
 
     folder = None if out is None else os.fspath(out)
@@ -421,7 +421,7 @@ def sweep(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
-            target=None if target is None else parse_target_metric_value(target),
+            target=None if target is None else parse_target(target),
         )
 
 

@@ -97,7 +97,7 @@ class Comparison(ComparisonStatistics):
     def _costs(self) -> TargetCosts | None:
         if self.requested_target is None:
             return None
-        return TargetCosts({"": self._results}, self.requested_target)
+        return TargetCosts({"": self._results}, self.target or self.requested_target)
 
     def __repr__(self) -> str:
         labels = ", ".join(label.removeprefix("object:") for label in self.labels)

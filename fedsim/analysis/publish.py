@@ -17,16 +17,21 @@ from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.markdown import render_markdown
 from fedsim.analysis.render.text import render_csv, render_text
 from fedsim.analysis.results.main_table import MainTable, TableOptions, build_table, find_accuracy_or_loss
+from fedsim.analysis.results.measures import parse_table_target
 from fedsim.analysis.results.own_runs import read_own_run
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.run_sources import load_scenario_argument, open_runs, read_run_folders
+from fedsim.analysis.results.target_costs import measure_stored_runs
 from fedsim.analysis.run_result import RunResult
+from fedsim.analysis.target_files import PLOT_WIDTH, build_target_answer
 from fedsim.analysis.views.chart import MetricSubplot, drop_notes
 from fedsim.analysis.views.curves import MetricCurvesFigure
 from fedsim.analysis.views.main_table import tabulate, to_flat_frame, to_frame
+from fedsim.analysis.views.target import plot_costs_and_uploads
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import BANDS, WIDTHS, Figure
 from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_outputs
 
 if TYPE_CHECKING:
     import matplotlib.figure
@@ -83,7 +88,8 @@ def table(
     spread : "sd", "ci" (half the 95% confidence interval) or "none".
     last : the number of evaluations to average in each run.
     at : a budget, such as "round=50", "bytes=10MB" or "seconds=60". Later evaluations are ignored.
-    target : a goal such as "test_accuracy=0.9". The table shows the rounds to it, and the speed-up over the baseline.
+    target : a goal such as "test_accuracy=0.9", or "within=2%" of each run's final score. The table shows the rounds to
+        it, and the speed-up over the baseline. With a clock or `within`, it adds the time and the devices' uploads.
     baseline : the method that the others are tested against. The default is the study's, or the first row.
     better : "higher" or "lower", for a metric that does not say which values are better.
     where : a value or a list of values by key. Other runs are left out.
@@ -170,6 +176,7 @@ def figure(
     xlabel: str | None = None,
     ylabel: str | None = None,
     width: str | None = None,
+    target: str | float | None = None,
     where: Mapping[str, Any] | None = None,
     out: str | os.PathLike[str] | None = None,
     store: str | None = None,
@@ -182,6 +189,8 @@ def figure(
     x, y, panels, band, smooth, percent, xlim, ylim, title, xlabel, ylabel, width : as in the `figure:` section,
         which gives the defaults if `runs` is a scenario file.
     last : another name for `smooth`. A table and a figure with the same `last` show the same final values.
+    target : a goal as in `table`. The figure then shows what it costs to reach it, in place of the curves. Of the other
+        options, `y` chooses its metric, and `last` and `title` apply.
     out : a file to write, whose name ends in .pdf, .svg, .png or .html. Its notes go to NAME.caption.txt.
 
     Returns
@@ -206,13 +215,47 @@ def figure(
     smooth = smooth if last is None else last
     options = {"x": x, "y": y, "panels": panels, "band": band, "smooth": smooth, "percent": percent, "width": width}
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel}
-    with open_figure(runs, where, store, {**options, **labels, "xlim": xlim, "ylim": ylim}) as curves:
+    given = {**options, **labels, "xlim": xlim, "ylim": ylim}
+    if target is not None:
+        return _draw_costs(runs, where, store, given, str(target), None if out is None else Path(out))
+    with open_figure(runs, where, store, given) as curves:
         if out is not None and kind is not None:
             protect_runs(Path(out), (run.row for run in curves.runs.runs))
             figures.write_figure(Path(out), render_figure(curves, kind), curves.panels, is_named_by_user=True)
         if curves.excluded_runs_note:
             log.warning("excluded runs: %s", curves.excluded_runs_note)
         return draw_figure(curves)
+
+
+def _draw_costs(
+    runs: Any,
+    where: Mapping[str, Any] | None,
+    store: str | None,
+    options: Mapping[str, Any],
+    text: str,
+    out: Path | None,
+) -> matplotlib.figure.Figure:
+    from fedsim.analysis.render.layout import draw_screen_figure, save_figure
+
+    target = parse_table_target(text, "--target")
+    if unused := [key for key, value in options.items() if value and key not in ("y", "smooth", "title")]:
+        raise ScenarioError(f"--{unused[0]}: applies to curves, but --target draws costs; remove one")
+    kind = None if out is None else choose_figure_format(out)
+    if kind == "html":
+        raise ScenarioError("--out: an HTML figure does not support --target; write a .pdf, .svg or .png")
+    with open_figure(runs, where, store, options) as curves:
+        target = replace(target, metric=target.metric or curves.metrics[0])
+        costs = measure_stored_runs(curves.runs, target, "--target", curves.config.smooth)
+        plots = plot_costs_and_uploads(costs)
+        if not plots:
+            raise ScenarioError(f"--target: no method reaches {costs.target}; choose an easier target")
+        drawn = draw_screen_figure(options["title"] or "", plots, 1, PLOT_WIDTH)
+        drawn.set_label(render_text(build_target_answer(costs)))
+    if out is not None and kind is not None:
+        protect_runs(out, (run.row for run in curves.runs.runs))
+        atomic_write(out, save_figure(drawn, kind, plots[0].title))
+        write_outputs(out.parent, {f"{out.stem}.caption.txt": f"{drawn.get_label()}\n"})
+    return drawn
 
 
 def choose_format(name: str | None, out: Path | None) -> str:

@@ -12,13 +12,14 @@ from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.target_costs import TargetCosts
 from fedsim.analysis.results.x_axis import TIME_AXIS
 from fedsim.analysis.views.table import Table
-from fedsim.analysis.views.target import build_target_table, plot_target_costs
+from fedsim.analysis.views.target import build_target_table, plot_costs_and_uploads
 from fedsim.metrics.main_metric import mark_training_score
 from fedsim.system.owned_files import write_outputs
 
 CSV_FILE = "target.csv"
 PNG_FILE = "target.png"
 HTML_FILE = "target.html"
+PLOT_WIDTH = 7.5
 
 
 def build_target_answer(costs: TargetCosts) -> Table:
@@ -39,9 +40,9 @@ def write_target_files(folder: Path, title: str, costs: TargetCosts | None) -> l
         frame["scored_on"] = "training examples"
     png = None
     pictures = []
-    if plot := plot_target_costs(costs):
-        png = figures.render_panels_png("", [plot], 1, 7.5)
-        pictures.append(HtmlReportSection.from_picture("Time against bytes", plot.title, png))
+    if plots := plot_costs_and_uploads(costs):
+        png = figures.render_panels_png("", plots, 1, PLOT_WIDTH)
+        pictures.append(HtmlReportSection.from_picture("Time against bytes", plots[0].title, png))
     answer = HtmlReportSection.from_table(build_target_answer(costs))
     write_outputs(folder, {CSV_FILE: render_csv(frame), PNG_FILE: png, HTML_FILE: page(title, [], [answer, *pictures])})
     return [

@@ -43,8 +43,9 @@ ComparedSeedsOption = Annotated[
 TargetOption = Annotated[
     str | None,
     typer.Option(
-        metavar="METRIC=VALUE",
-        help="Report the cost of reaching test_accuracy=0.9, say, or 0.9 of `task.score`; default `stop.target`.",
+        metavar="GOAL",
+        help="Report the cost of test_accuracy=0.9, 0.9 of `task.score`, or within=2% of a run's final score; default "
+        "`stop.target`.",
     ),
 ]
 ParallelOption = Annotated[

@@ -229,6 +229,8 @@ class Metric:
     @property
     def is_summable_over_rounds(self) -> bool:
         """Whether it makes sense to sum the metric over rounds. This holds for bytes and for wall-clock times."""
+        if self.over_rounds == "cumulative":
+            return False
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
 
 

@@ -204,7 +204,7 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
         run: Annotated[
             list[str], Query(min_length=1, max_length=MAX_COMPARED_RUNS, description="Run ids; repeat for each")
         ],
-        target: Annotated[Name, Query(description="Such as test_accuracy=0.9; default the study's")] = "",
+        target: Annotated[Name, Query(description="Such as test_accuracy=0.9 or within=2%; default the study's")] = "",
     ) -> dict[str, Any]:
         """Tabulate and plot the median rounds, simulated time and bytes until a target, by setting and method."""
         try:

@@ -6,13 +6,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from fedsim.analysis.render.dashboard import render_json, render_scatter
-from fedsim.analysis.results.compared import TargetMetricValue
-from fedsim.analysis.results.measures import parse_amount
+from fedsim.analysis.results.grouped import find_last
+from fedsim.analysis.results.measures import parse_table_target
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.target_costs import TargetCosts, group_by_setting
+from fedsim.analysis.results.target_costs import measure_stored_runs
 from fedsim.analysis.views.target import build_target_table, plot_target_costs
-from fedsim.core import ScenarioError
-from fedsim.metrics.registry import get_target_bounds
 from fedsim.store.database import Store
 
 
@@ -23,17 +21,10 @@ def build_target_page(store: Store, ids: Sequence[str], target: str) -> dict[str
     target = target.strip() or _find_own_target(runs)
     if not target:
         return {"target": "", "table": None, "charts": []}
-    name, value = parse_amount(target, "target", "test_accuracy=0.9")
-    metric = runs.check_metric(name or runs.find_main_metric("target"), "target")
-    low, high = get_target_bounds(metric, runs.catalog)
-    if runs.catalog.define(metric).better is None:
-        raise ScenarioError(f"target: neither higher nor lower {metric} is better; choose a score or a loss")
-    if not low <= value <= high:
-        raise ScenarioError(f"target: {metric} lies between {low:g} and {high:g}, got {value:g}")
-    costs = TargetCosts(group_by_setting(runs), TargetMetricValue(metric, value))
+    costs = measure_stored_runs(runs, parse_table_target(target, "target"), "target", find_last(runs.runs))
     plot = plot_target_costs(costs)
     return {
-        "target": f"{metric}={value}",
+        "target": str(costs.target),
         "table": render_json(build_target_table(costs)),
         "charts": [] if plot is None else [render_scatter(plot)],
     }

@@ -26,8 +26,9 @@ def tune_for(metric: str | None, tune: HyperparameterTuningOptions | None) -> Hy
 def complete_target(target: TargetMetricValue, scenario: Scenario, metric: str | None = None) -> TargetMetricValue:
     """Give a target without a name that of `--metric` or `task.score`. Raise ScenarioError if neither is set."""
     name = target.metric or metric or name_score(scenario.task)
-    if name is None:
+    # Any score has a final value, so the results can choose the main one.
+    if name is None and not target.is_within:
         raise ScenarioError(
             f"--target: write it as METRIC=VALUE, for instance test_accuracy={target.value:g}, or set `task.score`"
         )
-    return replace(target, metric=name)
+    return replace(target, metric=name or "")

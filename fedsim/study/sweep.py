@@ -247,7 +247,8 @@ def sweep(
     check_study(scenario, (run.scenario for run in plan), varied)
     if target is not None:
         target = complete_target(target, plan[0].scenario)
-        check_ranked_metric("--target", target.metric, [run.scenario for run in plan], target.value)
+        if target.metric:
+            check_ranked_metric("--target", target.metric, [run.scenario for run in plan], target.level)
     points: list[SweepRun] = []
     with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan) as folder:
         signals = signals or get_stop_signals()

@@ -11,7 +11,8 @@ from playwright.sync_api import expect
 from scipy import stats
 
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
+from fedsim.analysis.results.compared import ComparedRun
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_answer
 from fedsim.analysis.views.target import build_target_table
@@ -57,7 +58,7 @@ def test_the_costs_equal_a_calculation_from_the_rounds(command, keys, options):
     printed = study(command, TIMED | keys, *options, "--quiet")
     costs = pd.read_csv("out/target.csv")
     files = [*Path("out").glob("*/rounds.csv")]
-    assert [*costs] == ["setting", "method", "seed", "reached", "rounds", "virtual_s", "bytes"]
+    assert [*costs][:7] == ["setting", "method", "seed", "reached", "rounds", "virtual_s", "bytes"]
     assert len(costs) == len(files)
     assert costs.groupby("method").reached.any().all()
     for file in files:
@@ -71,7 +72,7 @@ def test_the_costs_equal_a_calculation_from_the_rounds(command, keys, options):
             in_setting & (costs.method.str.lower() == method) & (costs.seed == scenario["seed"])
         ].itertuples()
         assert row.reached == bool(len(hits))
-        np.testing.assert_allclose(row[-3:], hits.iloc[0] if len(hits) else np.nan, rtol=1e-12)
+        np.testing.assert_allclose(row[5:8], hits.iloc[0] if len(hits) else np.nan, rtol=1e-12)
     assert len(re.findall(r" [012]/2 ", printed.partition("Cost of reaching")[2])) == len(files) / 2
     assert max(map(len, printed.splitlines())) <= 100
     assert "<img" in Path("out/target.html").read_text()

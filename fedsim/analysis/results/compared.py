@@ -32,6 +32,7 @@ from fedsim.analysis.results.paired_statistics import (
     rounds_to_target,
 )
 from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.target import TargetMetricValue as TargetMetricValue
 from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin
@@ -75,15 +76,6 @@ class ComparisonMetric:
             return "mean"
         declared = (self.declaration or get_metric_or_placeholder(self.metric)).over_rounds
         return "cumulative" if declared == "cumulative" else "final"
-
-
-@dataclass(frozen=True)
-class TargetMetricValue:
-    """A metric value that runs should reach, such as 90% accuracy. It is `chosen` if the user gave none."""
-
-    metric: str
-    value: float
-    chosen: bool = False
 
 
 @dataclass(frozen=True)
@@ -276,7 +268,8 @@ class ComparisonStatistics:
         it before training.
         """
         if self.requested_target is not None:
-            return self.requested_target
+            main = "" if self._main is None else self._main.metric
+            return replace(self.requested_target, metric=self.requested_target.metric or main)
         for measure in self._main_first:
             if measure.reduction != "final" or measure.better_direction is None:
                 continue
@@ -318,7 +311,9 @@ class ComparisonStatistics:
         for label in self.labels:
             series: Mapping[int, tuple[Any, Any]] = curves[label]
             for seed in self.seeds:
-                first_round = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher_is_better=higher)
+                is_finished = seed in self._results.counted[label]
+                level = self.target.find_level(series.get(seed) if is_finished else None, self.last, higher=higher)
+                first_round = rounds_to_target(*series.get(seed, ((), ())), level, higher_is_better=higher)
                 is_cut_short = first_round.censored and ((label, seed) in ended_early or seed not in series)
                 by_label.setdefault(label, []).append(
                     RoundsToTarget(horizon, censored=True) if is_cut_short else first_round
@@ -438,7 +433,7 @@ class ComparisonStatistics:
     @property
     def _budget_metric(self) -> str:
         scores = (m.metric for m in self._main_first if m.better_direction and not m.is_mean_over_rounds)
-        return next(scores, "") if self.requested_target is None else self.requested_target.metric
+        return (self.requested_target and self.requested_target.metric) or next(scores, "")
 
 
 def _describe_compared_run(entry: ComparedRun) -> RunRow:

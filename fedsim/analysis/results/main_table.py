@@ -18,7 +18,14 @@ import numpy as np
 from fedsim.analysis.results.decisions import INTERVALS, OBSTACLES, RELATIONS, UNBEATEN, Decision
 from fedsim.analysis.results.facts import GENERAL, Settings, list_caveats
 from fedsim.analysis.results.grouped import Results, find_last
-from fedsim.analysis.results.measures import DIVERGED, UNREACHED, Measure, Sample, parse_amount, parse_budget
+from fedsim.analysis.results.measures import (
+    DIVERGED,
+    UNREACHED,
+    Measure,
+    Sample,
+    parse_budget,
+    parse_table_target,
+)
 from fedsim.analysis.results.paired_statistics import (
     ADVICE,
     CONFIDENCE_LEVEL,
@@ -35,11 +42,14 @@ from fedsim.analysis.results.run_set import (
     list_differing_keys,
     pick_run_per_seed,
 )
+from fedsim.analysis.results.target import OWN_LEVEL, is_within
 from fedsim.analysis.results.variance import is_estimate
+from fedsim.analysis.results.x_axis import TIME_AXIS
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
 from fedsim.metrics.main_metric import get_score
+from fedsim.metrics.measured.traffic import BUSIEST_UPLOAD, MEDIAN_UPLOAD
 from fedsim.metrics.registry import MAIN_METRICS
 from fedsim.metrics.validity import UNDEFINED
 from fedsim.run_folder.state import MISSING
@@ -85,7 +95,7 @@ class TableOptions:
             raise ScenarioError(f"--last: must be at least 1, got {self.last}")
         if self.digits is not None and not 0 <= self.digits <= MAX_DIGITS:
             raise ScenarioError(f"--digits: must be between 0 and {MAX_DIGITS}, got {self.digits}")
-        if self.target is not None and (self.at is not None or self.last > 1):
+        if self.target is not None and (self.at is not None or (self.last > 1 and not is_within(self.target))):
             raise ScenarioError("--target: counts rounds, so --at and --last do not apply; remove them")
 
     def is_bold(self, cell: Cell) -> bool:
@@ -195,6 +205,8 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     measures = _build_measures(runs, options)
     update_error = runs.list_update_error(measure.metric for measure in measures)
     extras = [*_build_epsilon_measures(runs, measures), *(Measure(runs, name) for name in update_error)]
+    costs = _build_cost_measures(runs, measures[-1])
+    extras += costs
     samples = {
         measure: {place: {seed: measure.read(run) for seed, run in seeds.items()} for place, seeds in picked.items()}
         for measure in (*measures, *extras)
@@ -209,7 +221,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     for row, own in zip(rows, cells, strict=True):
         for column, cell in zip(columns, own, strict=True):
             members = picked.get((*row, *column.place), {}).values()
-            cell.marks = runs.list_marks(column.measure.metric, members)
+            cell.marks = runs.list_marks(column.measure.cost or column.measure.metric, members)
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
     table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
     baseline = _compare_rivals(table, groups)
@@ -218,6 +230,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))
     budgets = [measure.budget[0] for measure in measures if measure.budget is not None]
+    budgets += [measure.cost for measure in costs if measure.cost]
     metrics = (*budgets, *(measure.metric for measure in measures), *update_error, GENERAL)
     table.caveats.extend(list_caveats(table.settings, *metrics))
     table.notes.extend(table.caveats)
@@ -285,12 +298,15 @@ def _build_measures(runs: RunSet, options: TableOptions) -> list[Measure]:
             is_averaged = options.follows_study and runs.define(name).over_rounds == "final"
             measures.append(Measure(runs, name, find_last(runs.runs) if is_averaged else options.last, budget))
     else:
-        name, value = parse_amount(options.target, "--target", "test_accuracy=0.9")
-        name = name or next(iter(metrics), "")
-        if not name and not any(get_score(run.row.summary) for run in runs.runs):
+        target = parse_table_target(options.target, "--target")
+        name = target.metric or next(iter(metrics), "")
+        if not name and not target.is_within and not any(get_score(run.row.summary) for run in runs.runs):
             name = find_accuracy_or_loss(runs)
         name = runs.check_metric(name or runs.find_main_metric("--target"), "--target")
-        measures = [*(Measure(runs, other) for other in metrics if other != name), Measure(runs, name, target=value)]
+        # Rounds to a run's own score mean little without that score.
+        beside = dict.fromkeys([*metrics, name]) if target.is_within else (other for other in metrics if other != name)
+        measures = [Measure(runs, other, options.last) for other in beside]
+        measures.append(Measure(runs, name, options.last, target=target))
     measures = [replace(m, direction=_find_direction(m) or options.better) for m in measures]
     for measure in measures:
         measure.check()
@@ -302,6 +318,13 @@ def _find_direction(measure: Measure) -> str | None:
         return measure.runs.define(measure.metric).better
     # A metric that is not ranked still reaches a target from one side.
     return measure.runs.catalog.define(measure.metric).better
+
+
+def _build_cost_measures(runs: RunSet, rounds: Measure) -> list[Measure]:
+    """Return what a fleet spends until the target. Without a clock, a fixed target has only its rounds."""
+    if rounds.target is None or not (rounds.target.is_within or runs.has_metric(TIME_AXIS)):
+        return []
+    return [replace(rounds, cost=name) for name in (TIME_AXIS, MEDIAN_UPLOAD, BUSIEST_UPLOAD) if runs.has_metric(name)]
 
 
 def _build_epsilon_measures(runs: RunSet, measures: Sequence[Measure]) -> list[Measure]:
@@ -462,7 +485,8 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     options = table.options
     cells = [cell for row in table.cells for cell in row]
     percent = {column.measure for column in table.columns if column.scale == 100}
-    shown = "; ".join(f"{m.title}{' (%)' if m in percent else ''} {m.description}" for m in table.measures)
+    described = [measure for measure in table.measures if measure.cost is None]
+    shown = "; ".join(f"{m.title}{' (%)' if m in percent else ''} {m.description}" for m in described)
     spread = {
         "sd": " ± standard deviation",
         "ci": f" ± half the {CONFIDENCE_LEVEL:.0%} confidence interval",
@@ -470,10 +494,14 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
     }
     statistic = f"mean{spread[options.spread]} over {seeds} seeds" if seeds > 1 else "one seed"
     table.notes.insert(0, f"{shown[0].upper()}{shown[1:]}: {statistic}.")
+    if len(described) < len(table.measures):
+        yield "Time and uploads count up to that round."
     if any(map(options.is_bold, cells)):
         yield UNBEATEN if options.bold == "unbeaten" else "Bold: the best mean."
     if options.marks:
         yield from _explain_marks(table, baseline)
+    if options.target is not None and is_within(options.target):
+        yield OWN_LEVEL
     if any(isfinite(cell.speedup) for cell in cells):
         yield f"×: the speed-up over {baseline}."
     if any(cell.problems[UNREACHED] for cell in cells):

@@ -13,11 +13,19 @@ from fedsim.analysis.results.definitions import find_mixed_definitions
 from fedsim.analysis.results.grouped import find_second_halves, reduce_curve
 from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
+from fedsim.analysis.results.target import TargetMetricValue, is_within, parse_target
 from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import average_between, describe_rounds, describe_second_half, is_estimate
-from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, measure_spending
+from fedsim.analysis.results.x_axis import (
+    TIME_AXIS,
+    get_metric_for_axis,
+    list_time_caveats,
+    measure_spending,
+    read_cost,
+)
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import check_target_in_metric_range
+from fedsim.metrics.time_units import choose_time_unit
 from fedsim.metrics.validity import NOT_MEASURED, UNDEFINED, is_undefined
 from fedsim.store.queries import Series
 
@@ -25,12 +33,11 @@ DIVERGED = "diverged"
 UNREACHED = "unreached"
 ENDED_EARLY = "ended earlier"
 _UNITS = {"": 1, "s": 1, "min": 60, "h": 3600, "b": 1, "kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12}
-_UNITS |= {"kib": 2**10, "mib": 2**20, "gib": 2**30}
+_UNITS |= {"d": 86_400, "kib": 2**10, "mib": 2**20, "gib": 2**30}
 _BUDGET_UNITS = {
     "bytes": "bytes",
     "bytes_up": "uploaded bytes",
     "bytes_down": "downloaded bytes",
-    "virtual_s": "simulated seconds",
     "round_s": "measured seconds",
 }
 
@@ -61,6 +68,13 @@ def parse_amount(text: str, option: str, example: str) -> tuple[str, float]:
     return name.strip(), float(parts[1]) * _UNITS[parts[2]]
 
 
+def parse_table_target(text: str, option: str) -> TargetMetricValue:
+    """Parse a target, whose value may have a unit."""
+    if is_within(text):
+        return parse_target(text, option)
+    return TargetMetricValue(*parse_amount(text, option, "test_accuracy=0.9 or within=2%"))
+
+
 @dataclass(frozen=True)
 class Measure:
     """How a metric becomes one number per run.
@@ -69,7 +83,8 @@ class Measure:
     ----------
     last : the number of evaluations to average.
     budget : an axis, such as `round` or `bytes`, and a limit. Later evaluations are ignored.
-    target : a value of the metric. The number is then the first round that reaches it.
+    target : what the metric should reach. The number is then the first round that does.
+    cost : an axis, such as `virtual_s`. The number is then what was spent on it up to that round.
     direction : whether "higher" or "lower" values of the metric are better, if either.
     """
 
@@ -77,8 +92,9 @@ class Measure:
     metric: str
     last: int = 1
     budget: tuple[str, float] | None = None
-    target: float | None = None
+    target: TargetMetricValue | None = None
     direction: str | None = None
+    cost: str | None = None
 
     def __post_init__(self) -> None:
         if self.runs.define(self.metric).over_rounds == "cumulative":
@@ -87,7 +103,8 @@ class Measure:
     def check(self) -> None:
         """Raise ScenarioError if the runs cannot be measured in this way."""
         if self.target is not None:
-            if problem := check_target_in_metric_range(self.metric, self.target, self.runs.catalog):
+            level = self.target.level
+            if level is not None and (problem := check_target_in_metric_range(self.metric, level, self.runs.catalog)):
                 raise ScenarioError(f"--target: {problem}")
             if self.direction is None:
                 raise ScenarioError(
@@ -114,7 +131,7 @@ class Measure:
         """Whether "higher" or "lower" numbers are better, if either."""
         if self.target is None:
             return None if self._has_mixed_definitions else self.direction
-        return None if self.runs.find_doubts(self.metric) else "lower"
+        return None if self.runs.find_doubts(self.metric) or self.runs.find_doubts(self.cost or "") else "lower"
 
     @cached_property
     def _has_mixed_definitions(self) -> bool:
@@ -135,8 +152,10 @@ class Measure:
     @cached_property
     def title(self) -> str:
         """The heading of the measure's columns."""
+        if self.cost is not None:
+            return self.runs.get_title(self.cost)
         name = self.runs.get_title(self.metric)
-        title = name if self.target is None else f"rounds to {name} {self.target:.10g}"
+        title = name if self.target is None else f"rounds to {self.target.describe(name)}"
         if self.budget is not None and list_time_caveats(self.runs, self.budget[0]):
             title += ", at an unreliable time"
         return title + note_training_examples(self.metric, self.runs.runs)
@@ -144,6 +163,8 @@ class Measure:
     @property
     def description(self) -> str:
         """Which part of a run the number describes, for a caption."""
+        if self.cost is not None:
+            return "until then"
         if self.target is not None:
             return "in the first evaluation that reaches it"
         if self._second_halves:
@@ -160,6 +181,9 @@ class Measure:
         axis, limit = self.budget
         if axis == "round":
             return f"{averaged}up to round {limit:.10g}" if averaged else f"{when} round {limit:.10g}"
+        if axis == TIME_AXIS:
+            time = choose_time_unit([limit])
+            return f"{averaged}within a budget of {limit / time.seconds:,.6g} simulated {time.name}"
         unit = _BUDGET_UNITS.get(axis) or f"in {self.runs.catalog.get_title(axis)}"
         return f"{averaged}within a budget of {limit:,.12g} {unit}"
 
@@ -185,8 +209,12 @@ class Measure:
         rounds, values = curve
         if self.target is not None:
             higher = self.direction == "higher"
-            reached = rounds_to_target(rounds.tolist(), values, self.target, higher_is_better=higher)
-            return Sample(reached.round, UNREACHED if reached.censored else "", stand_in, reached)
+            level = self.target.find_level(curve, self.last, higher=higher)
+            reached = rounds_to_target(rounds.tolist(), values, level, higher_is_better=higher)
+            spent_by_then = reached.round if self.cost is None else read_cost(self.runs, run, self.cost, reached.round)
+            if isnan(spent_by_then):
+                return Sample(problem=NOT_MEASURED)
+            return Sample(spent_by_then, UNREACHED if reached.censored else "", stand_in, reached)
         if half := self._second_halves.get(run):
             mean = average_between(curve, *half)
             return Sample(problem=NOT_MEASURED) if isnan(mean) else self._build_sample(mean, "", "")

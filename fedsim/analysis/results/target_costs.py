@@ -6,22 +6,24 @@ The costs of a run that misses the target are infinite. A cost that a run has no
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import inf, isfinite, nan
+from operator import le
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from fedsim.analysis.results.compared import TargetMetricValue
 from fedsim.analysis.results.facts import Settings
-from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import rounds_to_target
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, list_axes, pick_run_per_seed
-from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
-from fedsim.metrics.doubts import LATER_EVENTS
-from fedsim.metrics.measured.time import VIRTUAL_S
+from fedsim.analysis.results.target import TargetMetricValue
+from fedsim.analysis.results.x_axis import read_cost
+from fedsim.core import ScenarioError
+from fedsim.metrics.measured.traffic import BUSIEST_UPLOAD, MEDIAN_UPLOAD
+from fedsim.metrics.registry import get_target_bounds
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -33,6 +35,8 @@ class Cost(NamedTuple):
     rounds: float = inf
     virtual_s: float = inf
     bytes: float = inf
+    bytes_up_median_device: float = inf
+    bytes_up_busiest_device: float = inf
 
     @property
     def is_reached(self) -> bool:
@@ -49,6 +53,8 @@ class CostRow:
     costs: Mapping[int, Cost]
     run_ids: tuple[str, ...] = ()
     unmeasured_seeds: tuple[int, ...] = ()
+    final: float = nan
+    """The mean of the finished seeds' final scores."""
 
     @property
     def measured(self) -> list[Cost]:
@@ -73,6 +79,10 @@ class TargetCosts:
     settings: Settings
     target: TargetMetricValue
 
+    def __post_init__(self) -> None:
+        if not self.target.metric:
+            object.__setattr__(self, "target", replace(self.target, metric=self.runs.main_metric or "test_loss"))
+
     @cached_property
     def rows(self) -> list[CostRow]:
         """The rows in the study's order."""
@@ -92,7 +102,10 @@ class TargetCosts:
                         if not is_measured or (run.succeeded and not results.read_curve(run, self.target.metric))
                     ]
                     ids = tuple(run.row.run for run in begun.values())
-                    rows.append(CostRow(setting, results.methods[label], costs, ids, tuple(unmeasured)))
+                    curves = (results.read_curve(run, self.target.metric) for run in begun.values() if run.succeeded)
+                    finals = [reduce_curve(curve, "final", results.last) for curve in curves if curve]
+                    final = float(np.mean(finals)) if finals else nan
+                    rows.append(CostRow(setting, results.methods[label], costs, ids, tuple(unmeasured), final))
         return rows
 
     @cached_property
@@ -110,14 +123,11 @@ class TargetCosts:
         curve = results.read_curve(run, self.target.metric)
         if curve is None:
             return Cost()
-        first = rounds_to_target(curve[0].tolist(), curve[1], self.target.value, higher_is_better=self.is_upward)
+        level = self.target.find_level(curve if run.succeeded else None, results.last, higher=self.is_upward)
+        first = rounds_to_target(curve[0].tolist(), curve[1], level, higher_is_better=self.is_upward)
         if first.censored:
             return Cost()
-        seconds = locate_rounds(results.runs, [run], [TIME_AXIS], np.array([first.round]))
-        sent = locate_rounds(results.runs, [run], ["bytes"], np.array([first.round]))
-        if run.doubts.get(VIRTUAL_S) == LATER_EVENTS:
-            return Cost(first.round, nan, float(sent[0]))
-        return Cost(first.round, float(seconds[0]), float(sent[0]))
+        return Cost(first.round, *(read_cost(results.runs, run, name, first.round) for name in Cost._fields[1:]))
 
     @cached_property
     def has_clock(self) -> bool:
@@ -139,10 +149,14 @@ class TargetCosts:
         )
 
     def is_unbeaten(self, row: CostRow) -> bool:
-        """Return whether a row is on the Pareto front of time and bytes."""
-        own = (self.get_time(row), row.median.bytes)
-        others = {(self.get_time(other), other.median.bytes) for other in self.rows} - {own}
-        return all(map(isfinite, own)) and not any(time <= own[0] and sent <= own[1] for time, sent in others)
+        """Return whether a row is on the Pareto front of time and bytes, and under `within` of the final score."""
+        own = self._list_criteria(row)
+        others = {*map(self._list_criteria, self.rows)} - {own}
+        return all(map(isfinite, own)) and not any(all(map(le, other, own)) for other in others)
+
+    def _list_criteria(self, row: CostRow) -> tuple[float, float, float]:
+        shortfall = -row.final if self.is_upward else row.final
+        return self.get_time(row), row.median.bytes, shortfall if self.target.is_within else 0.0
 
     def to_frame(self) -> pd.DataFrame:
         """Return a row for each run. It has no costs if it missed the target, and no `reached` without the metric."""
@@ -157,7 +171,21 @@ class TargetCosts:
         is_unmeasured = [seed in row.unmeasured_seeds for row in self.rows for seed in row.costs]
         if any(is_unmeasured):
             frame["reached"] = frame["reached"].astype("boolean").mask(pd.Series(is_unmeasured))
-        return frame.round({"bytes": 0}).astype({"rounds": "Int64", "bytes": "Int64"})
+        counts = ("rounds", "bytes", MEDIAN_UPLOAD, BUSIEST_UPLOAD)
+        return frame.round(dict.fromkeys(counts, 0)).astype(dict.fromkeys(counts, "Int64"))
+
+
+def measure_stored_runs(runs: RunSet, target: TargetMetricValue, option: str, last: int = 1) -> TargetCosts:
+    """Return the costs of any runs. Raise ScenarioError, which names `option`, if they cannot reach the target."""
+    runs.runs.sort(key=lambda run: (run.position, run.row.started))
+    metric = runs.check_metric(target.metric or runs.find_main_metric(option), option)
+    low, high = get_target_bounds(metric, runs.catalog)
+    if runs.catalog.define(metric).better is None:
+        raise ScenarioError(f"{option}: neither higher nor lower {metric} is better; choose a score or a loss")
+    if target.level is not None and not low <= target.level <= high:
+        raise ScenarioError(f"{option}: {metric} lies between {low:g} and {high:g}, got {target.level:g}")
+    settings = {name: replace(results, last=last) for name, results in group_by_setting(runs).items()}
+    return TargetCosts(settings, replace(target, metric=metric))
 
 
 def group_by_setting(runs: RunSet) -> Settings:

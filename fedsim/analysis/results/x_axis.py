@@ -8,6 +8,7 @@ import numpy as np
 
 from fedsim.analysis.results.confidence_bands import Rounds, Vector
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.metrics.doubts import LATER_EVENTS
 
 BYTES_UP = "bytes_up"
 TRAFFIC_METRICS = ("bytes_exchanged", BYTES_UP)
@@ -49,6 +50,13 @@ def measure_spending(runs: RunSet, run: RecordedRun, axes: Sequence[str], rounds
                 spent = np.insert(spent, 0, 0)
             totals.append(np.interp(rounds, at, spent))
     return np.sum(totals, axis=0) if totals else None
+
+
+def read_cost(runs: RunSet, run: RecordedRun, axis: str, round: int) -> float:
+    """Return what a run had spent on an axis by a round, or NaN if that is unknown."""
+    if axis == TIME_AXIS and run.doubts.get(TIME_AXIS) == LATER_EVENTS:
+        return float("nan")
+    return float(locate_rounds(runs, [run], [axis], np.array([round]))[0])
 
 
 def list_time_caveats(runs: RunSet, axis: str) -> tuple[str, ...]:

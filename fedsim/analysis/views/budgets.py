@@ -23,10 +23,11 @@ from fedsim.analysis.results.x_axis import (
     list_time_caveats,
     locate_rounds,
 )
-from fedsim.analysis.views.chart import Chart, MetricSubplot
+from fedsim.analysis.views.chart import AxisOptions, Chart, MetricSubplot
 from fedsim.analysis.views.table import Table, build_paired_table
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.registry import describe_if_higher_or_lower_is_better
+from fedsim.metrics.time_units import TimeUnit, choose_time_unit
 
 CURVE_POINTS = 101
 """The number of positions at which a curve is drawn."""
@@ -34,7 +35,6 @@ MAX_ROUNDS_RATIO = 2
 """If the runs' numbers of rounds differ by more than this factor, the x axis shows simulated time instead of rounds."""
 SIMILAR_BYTES_RATIO = 1.01
 """If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
-AXIS_LABELS = {TIME_AXIS: "simulated seconds", UPDATES_AXIS: "client updates"}
 
 
 @dataclass(frozen=True)
@@ -58,8 +58,13 @@ class TrainingBudgetCurves:
     decides: bool = False
 
     @property
+    def _unit(self) -> TimeUnit:
+        ends = (float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values())
+        return choose_time_unit(ends if self.axis == TIME_AXIS else ())
+
+    @property
     def _axis_label(self) -> str:
-        label = AXIS_LABELS[self.axis]
+        label = f"simulated {self._unit.name}" if self.axis == TIME_AXIS else "client updates"
         return f"{label} (unreliable)" if self.caveats else label
 
     @property
@@ -77,6 +82,7 @@ class TrainingBudgetCurves:
             self.metric,
             target,
             self.axis,
+            x=AxisOptions(self._unit.rename(self.catalog.get_title(self.axis))),
             notes=self.caveats,
             catalog=self.catalog,
         )
@@ -84,14 +90,14 @@ class TrainingBudgetCurves:
     def _average_over_seeds(self, runs: list[tuple[Vector, Vector]], kind: str) -> ConfidenceBand:
         x_values = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), CURVE_POINTS)
         band = compute_band_at(x_values, [np.interp(x_values, *run) for run in runs], kind)
-        return band.clip_to_range(*self.catalog.get_bounds(self.metric))
+        return replace(band, rounds=x_values / self._unit.seconds).clip_to_range(*self.catalog.get_bounds(self.metric))
 
     def tabulate_at_equal_budget(self, baseline: str) -> Table:
         """Return a table of each strategy's metric at equal simulated time, or after equally many client updates."""
         budget = self.max_budget_reached_by_all_runs
         name = self.catalog.get_title(self.metric)
         direction = describe_if_higher_or_lower_is_better(self.metric, self.catalog.define(self.metric))
-        title = f"{name} after {budget:,.6g} {self._axis_label} (interpolated{direction})"
+        title = f"{name} after {budget / self._unit.seconds:,.6g} {self._axis_label} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_cost_to_target(self, baseline: str, target: float) -> Table:
@@ -100,7 +106,7 @@ class TrainingBudgetCurves:
 
         def find_cost(spent: Vector, values: Vector) -> float:
             reached = spent[values >= target if higher else values <= target]
-            return float(reached[0]) if len(reached) else nan
+            return float(reached[0]) / self._unit.seconds if len(reached) else nan
 
         goal = f"{self.catalog.get_title(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
         return self._tabulate(f"{self._axis_label} until {goal} (over the seeds that reach it)", baseline, find_cost)

@@ -15,7 +15,9 @@ from fedsim.analysis.results.confidence_bands import ConfidenceBand, describe_ba
 from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import PairedDifference
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.measured.time import VIRTUAL_S
 from fedsim.metrics.registry import format_unit
+from fedsim.metrics.time_units import TimeUnit, choose_time_unit
 
 MAX_LABELED_CLIENTS = 40
 
@@ -316,6 +318,39 @@ def name_methods(panels: Sequence[Chart], methods: Mapping[str, Method]) -> list
             rows = {names.get(label, label): row for label, row in panel.rows.items()}
             renamed.append(replace(panel, title=title + to + names.get(baseline, baseline), rows=rows))
     return renamed
+
+
+def convert_time_axes(panels: Sequence[MetricSubplot], *, x: bool = True, y: bool = True) -> list[MetricSubplot]:
+    """Return the subplots with simulated seconds, on the chosen axes and in their limits, in one readable unit."""
+    over_time = [panel for panel in panels if x and panel.x_axis == VIRTUAL_S]
+    of_time = [panel for panel in panels if y and panel.metric == VIRTUAL_S]
+    x_unit = choose_time_unit(at for panel in over_time for curve in panel.curves.values() for at in curve.rounds[-1:])
+    y_unit = choose_time_unit(panel.positive_y_range[1] for panel in of_time)
+    if x_unit.seconds > 1:
+        panels = [_convert_x(panel, x_unit) if panel.x_axis == VIRTUAL_S else panel for panel in panels]
+    if y_unit.seconds > 1:
+        panels = [_convert_y(panel, y_unit) if panel.metric == VIRTUAL_S else panel for panel in panels]
+    return [*panels]
+
+
+def _convert_x(panel: MetricSubplot, unit: TimeUnit) -> MetricSubplot:
+    curves = {label: replace(curve, rounds=curve.rounds / unit.seconds) for label, curve in panel.curves.items()}
+    return replace(panel, curves=curves, x=_convert_limits(replace(panel.x, label=unit.rename(panel.x_label)), unit))
+
+
+def _convert_y(panel: MetricSubplot, unit: TimeUnit) -> MetricSubplot:
+    curves = {
+        label: replace(one, mean=one.mean / unit.seconds, low=one.low / unit.seconds, high=one.high / unit.seconds)
+        for label, one in panel.curves.items()
+    }
+    quantity = unit.rename(panel.quantity or panel.catalog.get_title(panel.metric))
+    return replace(
+        panel, title=unit.rename(panel.title), quantity=quantity, curves=curves, y=_convert_limits(panel.y, unit)
+    )
+
+
+def _convert_limits(axis: AxisOptions, unit: TimeUnit) -> AxisOptions:
+    return replace(axis, limits=axis.limits and (axis.limits[0] / unit.seconds, axis.limits[1] / unit.seconds))
 
 
 def needs_log_x_axis(panel: MetricSubplot) -> bool:

@@ -29,7 +29,7 @@ from fedsim.analysis.results.run_set import (
 )
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis, list_time_caveats, locate_rounds
-from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, needs_log_x_axis
+from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, convert_time_axes, needs_log_x_axis
 from fedsim.core import ScenarioError
 from fedsim.core.wording import count_noun
 from fedsim.metrics.validity import is_global_model_untrained, is_undefined
@@ -178,11 +178,12 @@ class MetricCurvesFigure:
         ]
         scaled = (fractions or self.metrics) if self.config.percent else ()
         panels = [_to_percent(s) if metric in scaled else s for metric, subplots in by_metric.items() for s in subplots]
-        if self._x_key is not None:
-            return panels
-        # All subplots have the same x axis, so they must agree on its scale.
-        x = replace(self._x_options, is_log=all(map(needs_log_x_axis, panels)))
-        return [replace(panel, x=x) for panel in panels]
+        if self._x_key is None:
+            # All subplots have the same x axis, so they must agree on its scale.
+            x = replace(self._x_options, is_log=all(map(needs_log_x_axis, panels)))
+            panels = [replace(panel, x=x) for panel in panels]
+        # The user's own label cannot know which unit would be chosen.
+        return convert_time_axes(panels, x=self.config.xlabel is None, y=self.config.ylabel is None)
 
     def name_panels(self) -> dict[str, MetricSubplot]:
         """Return the subplots by a form of their title that suits a file's name."""

@@ -16,7 +16,7 @@ from fedsim.analysis.results.outlines import LONG_RUN, POINTS, read_moving_avera
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
 from fedsim.analysis.results.variance import PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, list_time_caveats, locate_rounds
-from fedsim.analysis.views.chart import AxisOptions, MetricSubplot
+from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, convert_time_axes
 from fedsim.metrics import measured
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.metric import Metric
@@ -128,10 +128,11 @@ class Drawing:
             notes = (*notes, *caveats)
         is_norm = _is_norm(metric, declaration)
         gap = [note for note in explain_zero_gap(metric, curves) if note not in "".join(notes)]
-        return MetricSubplot(
+        chart = MetricSubplot(
             runs.get_title(metric) + note_training_examples(metric, runs.runs),
             curves,
             metric,
+            x_axis=axis,
             styles=styles,
             in_percent=declaration.most == 1,
             x=AxisOptions(x_title),
@@ -140,6 +141,7 @@ class Drawing:
             notes=(*notes, *gap),
             catalog=runs.catalog,
         )
+        return convert_time_axes([chart])[0]
 
 
 def _is_norm(name: str, metric: Metric) -> bool:

@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.results.digits import Digits, choose_digits
 from fedsim.analysis.results.grouped import mark_if_told
 from fedsim.analysis.results.main_table import MARKS, Cell, Column, MainTable
-from fedsim.analysis.results.measures import UNREACHED
+from fedsim.analysis.results.measures import UNREACHED, Measure
 from fedsim.analysis.results.run_set import METHOD, format_key_value, shorten_key
 from fedsim.analysis.views.cells import CellText
 from fedsim.analysis.views.table import Table
 from fedsim.analysis.views.tuning import build_choices_table
+from fedsim.metrics.measured.time import VIRTUAL_S
+from fedsim.metrics.time_units import TimeUnit, choose_time_unit
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -24,6 +26,8 @@ RANK_TITLE = "Mean rank"
 def _choose_digits(table: MainTable, column: Column, mean: float) -> Digits:
     if table.options.digits is not None:
         return Digits(table.options.digits)
+    if column.measure.cost is not None:
+        return Digits.choose(mean)
     if column.measure.target is not None:
         return Digits(1)
     if column.scale == 100:
@@ -42,20 +46,28 @@ def describe_problems(cell: Cell) -> str:
     return ", ".join(notes)
 
 
-def _format_cell(table: MainTable, column: Column, cell: Cell) -> CellText:
+def _choose_unit(table: MainTable, measure: Measure) -> TimeUnit:
+    """Return one unit for all columns of a simulated time. Any other number stays as it is."""
+    shown = measure.metric if measure.target is None else measure.cost
+    places = [k for k, column in enumerate(table.columns) if shown == VIRTUAL_S and column.measure == measure]
+    return choose_time_unit(row[k].mean for row in table.cells for k in places)
+
+
+def _format_cell(table: MainTable, column: Column, cell: Cell, unit: TimeUnit) -> CellText:
     speedup = f"{cell.speedup:.1f}×" if isfinite(cell.speedup) else ""
     note = ", ".join(filter(None, (speedup, describe_problems(cell))))
     if not cell.values:
         return CellText(note=note)
-    digits = _choose_digits(table, column, cell.mean)
+    mean = cell.mean / unit.seconds
+    digits = _choose_digits(table, column, mean)
     mark = ""
     if table.options.marks and cell.decision:
         mark = MARKS.get(cell.decision.outcome, "")
     if cell.stand_in:
         mark += "†"
     return CellText(
-        mean=(">" if cell.problems[UNREACHED] else "") + digits.format(cell.mean),
-        spread=digits.format(cell.spread) if isfinite(cell.spread) else "",
+        mean=(">" if cell.problems[UNREACHED] else "") + digits.format(mean),
+        spread=digits.format(cell.spread / unit.seconds) if isfinite(cell.spread) else "",
         mark=mark,
         note=note,
         bold=table.options.is_bold(cell),
@@ -66,25 +78,31 @@ def tabulate(table: MainTable) -> Table:
     """Round the statistics, and name the rows and columns."""
     names_measure = len(table.measures) > 1 or not table.column_keys
     columns: list[tuple[list[str], Sequence[str | CellText]]] = []
+    units = {measure: _choose_unit(table, measure) for measure in table.measures}
+    title = table.notes[0]
+    # The sentence may begin with a title, in a capital letter.
+    for measure, unit in units.items():
+        title = title.replace(measure.title[1:], unit.rename(measure.title[1:]))
     for index, column in enumerate(table.columns):
+        unit = units[column.measure]
         headings = [*map(format_key_value, table.column_keys, column.place)]
         if names_measure:
-            headings.append(f"{column.measure.title} (%)" if column.scale == 100 else column.measure.title)
-        columns.append((headings, [_format_cell(table, column, row[index]) for row in table.cells]))
+            headings.append(f"{column.measure.title} (%)" if column.scale == 100 else unit.rename(column.measure.title))
+        columns.append((headings, [_format_cell(table, column, row[index], unit) for row in table.cells]))
     blank = [""] * (len(headings) - 1)
     if table.options.rank:
         ranks = [CellText(f"{rank:.2f}") if isfinite(rank) else CellText(note="–") for rank in table.mean_ranks]
         columns.insert(table.rank_position, ([*blank, RANK_TITLE], ranks))
     for index, key in enumerate(table.row_keys):
-        title = "Method" if key == METHOD else shorten_key(key)
+        heading = "Method" if key == METHOD else shorten_key(key)
         values = [row[index] for row in table.rows]
         if key == METHOD:
             methods = {name: one for results in table.settings.values() for name, one in results.methods.items()}
             values = [mark_if_told(methods[name], name) if name in methods else name for name in values]
-        columns.insert(index, ([*blank, title], values))
+        columns.insert(index, ([*blank, heading], values))
     in_percent = {column.measure.metric for column in table.columns if column.scale == 100}
     return Table(
-        title=table.notes[0],
+        title=title,
         header=tuple(headings[-1] for headings, _ in columns),
         rows=tuple(zip(*(cells for _, cells in columns), strict=True)),
         notes=tuple(table.notes[1:]),
@@ -110,9 +128,9 @@ def _list_statistics(table: MainTable, *, with_marks: bool) -> Iterator[tuple[tu
         statistics["note"] = [
             describe_problems(cell) or (cell.stand_in and f"own models on {cell.stand_in}") for cell in cells
         ]
-        if measure.target is not None:
+        if measure.target is not None and measure.cost is None:
             statistics["speedup"] = [cell.speedup for cell in cells]
-        name = measure.metric if measure.target is None else "rounds_to_target"
+        name = measure.metric if measure.target is None else f"{measure.cost or 'rounds'}_to_target"
         for statistic, values in statistics.items():
             yield (*column.place, name, statistic), values
         for mark in sorted({mark for cell in cells for mark in cell.marks}):

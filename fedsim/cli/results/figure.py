@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -50,6 +50,9 @@ def figure(
     title: Annotated[str | None, typer.Option(help="A title above the figure.")] = None,
     xlabel: Annotated[str | None, typer.Option(help="The title of the x axis.")] = None,
     ylabel: Annotated[str | None, typer.Option(help="The title of the y axis.")] = None,
+    target: Annotated[
+        str | None, typer.Option(metavar="GOAL", help="Draw the cost of reaching test_accuracy=0.9 or within=2%.")
+    ] = None,
     where: WhereOption = None,
 ) -> None:
     """Plot metrics against rounds, time, bytes or a setting, with one curve per method and a band over seeds.
@@ -61,6 +64,7 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
+    from fedsim.analysis import publish
     from fedsim.analysis.output_guard import protect_runs
     from fedsim.analysis.publish import FIGURE_FILE, choose_figure_format, open_figure, render_figure
     from fedsim.analysis.render.figures import write_figure
@@ -70,7 +74,14 @@ def figure(
     options = {"x": x, "y": y, "panels": panels, "width": width, "band": band, "smooth": smooth}
     labels = {"title": title, "xlabel": xlabel, "ylabel": ylabel, "percent": percent or None}
     limits = {"xlim": _parse_limits(xlim, "--xlim"), "ylim": _parse_limits(ylim, "--ylim")}
-    with open_figure(what, parse_where_options(where), store, {**options, **labels, **limits}) as curves:
+    given: dict[str, Any] = {**options, **labels, **limits}
+    if target is not None:
+        if each or out is None:
+            raise typer.BadParameter("draws one file; name it with --out, and omit --each", param_hint="--target")
+        publish.figure(what, target=target, where=parse_where_options(where), out=out, store=store, **given)
+        typer.echo(out)
+        return
+    with open_figure(what, parse_where_options(where), store, given) as curves:
         named = curves.name_panels()
         parts = {name: render_figure(curves, kind, named.get(name)) for name in (named if each else [""])}
         excluded = curves.excluded_runs_note

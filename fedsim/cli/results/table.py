@@ -31,7 +31,7 @@ def table(
     ] = None,
     target: Annotated[
         str | None,
-        typer.Option(metavar="METRIC=VALUE", help="Show the rounds to a target, and the speed-up over the baseline."),
+        typer.Option(metavar="GOAL", help="Show the cost of test_accuracy=0.9, or within=2% of a run's final score."),
     ] = None,
     baseline: Annotated[
         str | None, typer.Option(metavar="NAME", help="The method that the others are tested against.")

@@ -149,8 +149,8 @@ def compare(
         forking.start_fork_server()  # The fork server starts up while this process imports the remaining modules.
 
     from fedsim.analysis.comparison_grid import ComparisonGrid
+    from fedsim.analysis.results.target import parse_target
     from fedsim.study.comparison.compare import compare as run_all
-    from fedsim.study.comparison.compare import parse_target_metric_value
     from fedsim.study.execution.run_warnings import leave_limits_to_result
     from fedsim.study.tuning.tuning_options import read_tuning_request
 
@@ -167,7 +167,7 @@ def compare(
             out=out,
             baseline=baseline,
             metric=metric,
-            target=None if target is None else parse_target_metric_value(target),
+            target=None if target is None else parse_target(target),
             last=last,
             tune=read_tuning_request(loaded, tune, tune_seeds, tune_metric),
             overwrite=overwrite,

@@ -56,7 +56,7 @@ def sweep(
     --------
     fedsim sweep mine.yaml --set "sweep={client.lr: [0.03, 0.1], seed: [1, 2]}" --set rounds=20
     """
-    from fedsim.study.comparison.compare import parse_target_metric_value
+    from fedsim.analysis.results.target import parse_target
     from fedsim.study.execution.run_warnings import leave_limits_to_result
     from fedsim.study.sweep import sweep as run_all
 
@@ -68,7 +68,7 @@ def sweep(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
-            target=None if target is None else parse_target_metric_value(target),
+            target=None if target is None else parse_target(target),
             on_result=None if quiet else _print_run_result,
             on_progress=None if quiet else partial(typer.echo, err=True),
         )

@@ -174,6 +174,7 @@ class GossipLoop(RoundLoop[GossipProgress, GossipRoundResult]):
         exchange = outcome.exchange
         trained = outcome.cohort.clients
         sent, received, messages = count_bytes(self._sizes, before.messages, exchange)
+        self.uploads = np.flatnonzero(sent), sent[sent > 0]
         seconds = compute_round_seconds(self.environment, attendance, trained, exchange, self._sizes, sent, received)
         last_seen = None
         if before.last_seen is not None:

@@ -37,6 +37,7 @@ class RunState(Generic[ProgressT]):
     average: Any = None
     log_time: Any = None
     plain_weights: Any = None
+    uploads: Any = None
 
 
 @dataclass

@@ -28,6 +28,7 @@ from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.step_warnings import StepWarnings
 from fedsim.engine.round.unchanged_model import PauseReporter
 from fedsim.engine.round.unused_clients import WarnOfUnusedClients
+from fedsim.engine.round.uploads import ReportUploads
 from fedsim.metrics.metric import Metric
 
 
@@ -75,6 +76,8 @@ def list_features(loop: AnyRoundLoop, metrics: Sequence[Metric], callbacks: Call
     yield StopConditions(loop)
     if callbacks:
         yield callbacks
+    # Any other feature may ask for an evaluation.
+    yield ReportUploads(loop)
 
 
 def _list_gossip_features(loop: AnyRoundLoop) -> Iterator[RoundFeature]:

@@ -145,6 +145,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     round_timings: dict[str, float] = field(default_factory=dict)
     simulated_s: float | None = None
     """The simulated duration of the latest round, which `advance` sets if the run has `devices`."""
+    uploads: tuple[Ids, Vector] = field(init=False)
+    """The clients that sent something in the latest round, and their bytes. `advance` sets it."""
     last_completed: CompletedRound[OutcomeT] | None = None
     _state: RunState[ProgressT] | None = None
     _evaluations: list[tuple[int, PendingEvaluation, dict[str, float]]] = field(default_factory=list)

@@ -80,7 +80,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         assert server is not None
         if attendance.arrivals is not None:
             self.simulated_s = attendance.arrivals.seconds
-        traffic = record_traffic(self.environment, outcome)
+        traffic, self.uploads = record_traffic(self.environment, outcome)
         work = measure_work(self.experiment.population, outcome.cohort) if self._counts_work else None
         totals = self.progress.totals.add_round(outcome, attendance, traffic, self.environment.account.history, work)
         self._rule_metrics = outcome.diagnostics.values

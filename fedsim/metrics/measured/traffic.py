@@ -6,6 +6,8 @@ from fedsim.metrics.metric import Facts, Metric
 
 SERVER: Facts = ("server",)
 PEERS: Facts = ("peers",)
+MEDIAN_UPLOAD = "bytes_up_median_device"
+BUSIEST_UPLOAD = "bytes_up_busiest_device"
 
 METRICS = (
     Metric(
@@ -18,6 +20,19 @@ METRICS = (
         "bytes",
         "simulated uplink traffic: every message that a client sent, also if it is lost or discarded",
         title="bytes uploaded by clients",
+    ),
+    *(
+        Metric(
+            name,
+            "bytes",
+            f"what the {which} of all clients has uploaded so far, in the rounds with an evaluation",
+            "lower",
+            column=False,
+            title=f"bytes uploaded by the {which} device",
+            shown_in=(),
+            over_rounds="cumulative",
+        )
+        for name, which in ((MEDIAN_UPLOAD, "median"), (BUSIEST_UPLOAD, "busiest"))
     ),
     Metric("messages", "messages", "number of tasks and replies that fedsim exchanges with its client groups"),
     Metric(

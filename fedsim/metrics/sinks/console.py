@@ -24,9 +24,11 @@ from fedsim.metrics.sampling_summary import get_section
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary_types import Summary, as_summary
 from fedsim.metrics.tenths import collect_tenths, is_tenth
+from fedsim.metrics.time_units import choose_time_unit
 from fedsim.metrics.validity import NOT_MEASURED, UNDEFINED, is_global_model_untrained, is_measured, is_undefined
 from fedsim.privacy.description import describe_epsilon_by_probability, describe_guarantee
 from fedsim.system.terminal import escape_control_characters
+from fedsim.tabular.durations import UNIT_S, choose_unit
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -156,7 +158,8 @@ class ConsoleSink(Sink):
         clients = self._start.num_clients if self._start else 1
         parts = {"round": f"round {round:>{len(str(rounds))}}/{rounds}"}
         if "virtual_s" in values:
-            parts["virtual_s"] = f"simulated {values['virtual_s']:,.1f} s"
+            unit = choose_unit(values["virtual_s"])
+            parts["virtual_s"] = f"simulated {values['virtual_s'] / UNIT_S[unit]:,.1f} {unit}"
         if "client_updates" in values:
             parts["client_updates"] = f"updates {values['client_updates']:,.0f}"
         forms = {"cohort_size": f"<{len(str(clients))}.0f", "test_accuracy": ".4f", "dp_epsilon": ".3g"}
@@ -289,10 +292,13 @@ def format_run_result(
         table |= _describe_variance(section, totals | final) | _describe_bias(end.summary, totals | final)
         totals.pop(SAMPLING_VARIANCE, None)
     for name in reversed(select_metrics(totals.keys() - final.keys(), "terminal", catalog.define)):
-        if not is_tenth(name):
+        if name == "virtual_s":
+            unit = choose_time_unit([totals[name]])
+            doubt = end.summary.get("virtual_s", {}).get("unreliable")
+            text = f"{totals[name] / unit.seconds:,.8g}"
+            table[unit.rename(catalog.get_title(name))] = f"{text}, unreliable: {doubt}" if doubt else text
+        elif not is_tenth(name):
             table[catalog.get_title(name)] = f"{totals[name]:,.8g}" if is_measured(name, end.summary) else NOT_MEASURED
-        if name == "virtual_s" and (doubt := end.summary.get("virtual_s", {}).get("unreliable")):
-            table[catalog.get_title(name)] += f", unreliable: {doubt}"
     if staleness := end.summary.get("staleness"):
         median, high, maximum = (staleness["percentiles"][percentile] for percentile in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {maximum}"

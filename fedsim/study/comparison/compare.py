@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from math import isfinite
 from pathlib import Path
 from typing import Any, SupportsIndex
 
@@ -471,8 +470,8 @@ def _plan_setting(
         # The validation split is only for tuning. The compared runs train on all data.
         scenarios = {label: replace(run, validation=None) for label, run in scenarios.items()}
     input_hashes = {label: hash_input_files(run) for label, run in scenarios.items()}
-    if target is not None:
-        check_ranked_metric("--target", target.metric, scenarios.values(), target.value)
+    if target is not None and target.metric:
+        check_ranked_metric("--target", target.metric, scenarios.values(), target.level)
     if grid is not None and grid.request.metric is not None:
         trials = (point.tuning_scenario for point in grid.points)
         check_metric_is_reported(grid.request.name_option("metric"), grid.request.metric, trials)
@@ -495,7 +494,7 @@ def _record_plan(
     """Write the study's plan, and return the methods' curve styles. Those of earlier calls stay as they are."""
     earlier = {entry.method: entry.style for entry in read_plan(study).values()}
     styles = assign_styles((part.names[label] for part, label, _ in runs.values()), earlier)
-    target = "" if plan.target is None else f"{plan.target.metric}={plan.target.value}"
+    target = "" if plan.target is None else str(plan.target)
     entries = {}
     prepared: dict[tuple[str, str], Preparation] = {}
     for folder, (part, label, run) in runs.items():
@@ -541,24 +540,6 @@ def get_stop_target(scenario: Scenario) -> TargetMetricValue | None:
     if stop is None or stop.metric is None or stop.target is None:
         return None
     return TargetMetricValue(stop.metric, stop.target)
-
-
-def parse_target_metric_value(text: str) -> TargetMetricValue:
-    """Parse the option `--target METRIC=VALUE`, which sets a metric value that the compared runs should reach.
-
-    A number alone gives a target without a metric's name, which the study completes.
-
-    >>> parse_target_metric_value("test_accuracy=0.9").value
-    0.9
-    """
-    metric, _, value = text.rpartition("=")
-    try:
-        number = float(value)
-    except ValueError:
-        number = float("nan")
-    if not isfinite(number):
-        raise ScenarioError(f"--target: write it as METRIC=VALUE, for instance test_accuracy=0.9; got {text!r}")
-    return TargetMetricValue(metric.strip(), number)
 
 
 def _find_baseline_strategy(requested: str | None, part: _SettingPlan) -> str:

@@ -13,6 +13,7 @@ from fedsim.analysis.comparison_files import JSON_FILE
 from fedsim.analysis.comparison_grid import SETTINGS_FOLDER
 from fedsim.analysis.explanation import IGNORED_STOPS, Explanation, collect_explanation, write_explanation_files
 from fedsim.analysis.results.study_plan import read_plan
+from fedsim.analysis.results.target import parse_target
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import TUNING_FILE
 from fedsim.core import ScenarioError
@@ -20,7 +21,7 @@ from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
 from fedsim.scenario import Scenario, add_source_locations, slugify
-from fedsim.study.comparison.compare import open_comparison, parse_target_metric_value, plan_comparison, run_comparison
+from fedsim.study.comparison.compare import open_comparison, plan_comparison, run_comparison
 from fedsim.study.comparison.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
 from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.run_execution import PlannedRun, open_study_folder
@@ -65,7 +66,7 @@ def explain(
             out = home / SCHEDULES_FOLDER / f"tuned-for-{slugify(tune.metric or 'default')}"
         study, folder = stack.enter_context(open_comparison(scenario, "explain", seeds, out, tune, metric=metric))
         # The study's plan is written again, and keeps the metric and the target that `compare` gave it.
-        target = parse_target_metric_value(study_target) if study_target else None
+        target = parse_target(study_target) if study_target else None
         study = replace(study, metric=study_metric or None, target=target)
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
