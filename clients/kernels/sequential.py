@@ -97,9 +97,6 @@ class SequentialKernel:
         has_fast_dropout: bool = False,
     ) -> None:
         self._dropout: Callable[[], AbstractContextManager[object]] = FastDropout if has_fast_dropout else nullcontext
-        self._sparse_gradients: Callable[[], AbstractContextManager[object]] = nullcontext
-        if isinstance(module, IdNetwork):
-            self._sparse_gradients = module.sparse_gradients
         self._text = text
         self._hook_runner = hook_runner
         self._module = module.to(device)
@@ -301,10 +298,16 @@ class SequentialKernel:
         self, stacked: StackedClientParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedClientParameters, Tensor]:
         """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
-        is_sparse = update.is_plain_sgd and not stacked.shift and self._device.type == "cpu"
-        with self._sparse_gradients() if is_sparse else nullcontext():
+        if not (isinstance(self._module, IdNetwork) and update.is_plain_sgd and not stacked.shift and x.is_cpu):
+            return self._apply_gradients(stacked, update, *self._compute_gradients_with_seeded_rng(x, y, key))
+        # Plain SGD changes only the embeddings that the batch uses.
+        with self._module.sparse_gradients():
             loss, gradients = self._compute_gradients_with_seeded_rng(x, y, key)
-        return self._apply_gradients(stacked, update, loss, gradients)
+        with torch.no_grad():
+            for weight, gradient in zip(self._weights, gradients, strict=True):
+                if gradient is not None:
+                    weight.add_(gradient, alpha=-update.rate)
+        return stacked, loss
 
     def _apply_gradients(
         self,

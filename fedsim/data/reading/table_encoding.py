@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
@@ -85,7 +85,7 @@ class EncodedTable(Partitioned):
         """Return the table's encodings, scaling, classes and client ids, which the run saves as preprocessing.json."""
         arrays = {"classes": self.values, "mean": self.mean, "std": self.std}
         lists = {name: None if array is None else array.tolist() for name, array in arrays.items()}
-        features = [asdict(encoding) for encoding in self.encodings]
+        features = [dict(vars(encoding)) for encoding in self.encodings]
         return {
             "label": self.label,
             "features": features,

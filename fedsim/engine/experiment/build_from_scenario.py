@@ -27,10 +27,11 @@ from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedu
 from fedsim.engine.experiment.attendance import build_environment_info
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.declared_padding import ignore_declared_padding
+from fedsim.engine.experiment.embedded_columns import reject_unfit_embeddings
 from fedsim.engine.experiment.model_inputs import (
     cast_features,
     check_vocabulary,
-    fit_recurrent_model,
+    fit_model,
     restore_given_inputs,
     restore_label_numbers,
 )
@@ -194,7 +195,8 @@ def _build_experiment_components(
         data = scenario.load_data()
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     data = convert_data_for_model(scenario, data)
-    scenario = fit_recurrent_model(scenario, data)
+    scenario = fit_model(scenario, data)
+    reject_unfit_embeddings(scenario, data)
     data = ignore_declared_padding(scenario, data)
     try:
         return _assemble_experiment(scenario, data, inputs, branch)

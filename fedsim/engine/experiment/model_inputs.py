@@ -161,7 +161,7 @@ def _find_token_range(data: ClientData) -> tuple[int, int]:
     return min(int(x.min(initial=0)) for x in parts), max(int(x.max(initial=0)) for x in parts)
 
 
-def fit_recurrent_model(scenario: Scenario, data: ClientData) -> Scenario:
+def fit_model(scenario: Scenario, data: ClientData) -> Scenario:
     """Tell the model which columns hold IDs, and tell `lstm` or `gru` what the sequences are like."""
     model = scenario.model
     if isinstance(data, EncodedTable) and (ids := count_ids(data.encodings)):

@@ -18,7 +18,7 @@ from fedsim.core.wording import join_names_for_message
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.table_encoding import count_ids, read_encodings
 from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
-from fedsim.engine.experiment.model_inputs import fit_recurrent_model
+from fedsim.engine.experiment.model_inputs import fit_model
 from fedsim.engine.experiment.task_choice import TaskChoice
 from fedsim.engine.run.frozen_weights import compare_frozen_weights
 from fedsim.engine.trained.model_config import load_model_config, reject_changed_settings
@@ -115,7 +115,7 @@ def _describe_from_data(folder: Path, metadata: RunMetadata) -> tuple[Model, dic
         scenario = replace(scenario, personal=load_section("personal", personal, scenario.folder))
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     data = convert_data_for_model(scenario, scenario.load_data())
-    scenario = fit_recurrent_model(scenario, data)
+    scenario = fit_model(scenario, data)
     choice = None if isinstance(data, QuadraticData) else TaskChoice(scenario, data)
     return scenario.model, recover_reading(metadata.stored, build_record(scenario, data, choice))
 

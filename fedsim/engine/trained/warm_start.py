@@ -233,7 +233,7 @@ def _load_data_again(source: RunMetadata) -> tuple[Scenario, ClientData] | None:
 
 def _name_hashed_columns(record: Mapping[str, Any]) -> tuple[object, ...]:
     """Return what must be equal for two runs to give an example the same fingerprint."""
-    columns = [feature["column"] for feature in record.get("features") or ()]
+    columns = [(feature["column"], "is_id" in feature) for feature in record.get("features") or ()]
     # Arrays and frames have no label here, and are hashed by position.
     if record.get("label") is None:
         return ()
@@ -333,7 +333,10 @@ def _list_differences(before: Mapping[str, Any], now: Mapping[str, Any]) -> Iter
 def _list_inputs(record: Mapping[str, Any]) -> list[str]:
     names = []
     for feature in record.get("features") or ():
-        names += [f"{feature['column']}={name}" for name in feature["categories"] or ()] or [feature["column"]]
+        if "is_id" in feature:
+            names.append(f"{feature['column']} (IDs)")
+        else:
+            names += [f"{feature['column']}={name}" for name in feature["categories"] or ()] or [feature["column"]]
     return names
 
 

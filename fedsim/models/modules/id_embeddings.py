@@ -6,9 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from math import prod
+from typing import cast
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 
 class IdNetwork(nn.Module):
@@ -24,14 +26,17 @@ class IdNetwork(nn.Module):
         """`widths` are those of the hidden layers and the outputs."""
         super().__init__()
         steps = prod(input_shape[:-1])
-        self.id_columns = dict(id_columns)
-        self.numbers = [column for column in range(input_shape[-1]) if column not in id_columns]
+        width = input_shape[-1]
         self.is_linear = len(widths) == 1
+        self.is_sparse = False
         self.ids = nn.ModuleDict()
         for column, count in id_columns.items():
             weight = torch.zeros((steps * count, widths[0]) if self.is_linear else (count, embedding))
             self.ids[str(column)] = nn.Embedding(*weight.shape, _weight=weight)
-        inputs = len(self.numbers) if self.is_linear else len(self.numbers) + embedding * len(id_columns)
+        self.id_columns = [*id_columns]
+        gaps = pairwise([-1, *id_columns, width])
+        self.numbers = [slice(before + 1, after) for before, after in gaps if after > before + 1]
+        inputs = width - len(id_columns) + (0 if self.is_linear else embedding * len(id_columns))
         sizes = [max(1, steps * inputs), *widths]
         self.layers = nn.ModuleList(nn.Linear(before, after) for before, after in pairwise(sizes))
 
@@ -39,29 +44,32 @@ class IdNetwork(nn.Module):
         """Map rows (batch, columns) or windows (batch, steps, columns) to outputs."""
         if self.is_linear:
             return self._add_effects(x.reshape(x.shape[0], -1, x.shape[-1]))
-        vectors = [self.ids[str(column)](x[..., column].long()) for column in self.id_columns]
-        h = torch.cat([x[..., self.numbers], *vectors], -1).flatten(1)
+        parts = [x[..., columns] for columns in self.numbers]
+        for column, table in zip(self.id_columns, self.ids.values(), strict=True):
+            parts.append(self._look_up(table, x[..., column].long()))
+        h = torch.cat(parts, -1).flatten(1)
         for depth, layer in enumerate(self.layers):
             h = layer(h.relu() if depth else h)
         return h
 
     def _add_effects(self, x: Tensor) -> Tensor:
         # Without numbers, the layer gives only its bias.
-        numbers = x[..., self.numbers].flatten(1) if self.numbers else torch.zeros_like(x[:, 0, :1])
-        output: Tensor = self.layers[0](numbers)
+        parts = [x[..., columns] for columns in self.numbers] or [torch.zeros_like(x[:, :1, :1])]
+        output: Tensor = self.layers[0](torch.cat(parts, -1).flatten(1))
         steps = torch.arange(x.shape[1], device=x.device)
-        for column, count in self.id_columns.items():
-            output = output + self.ids[str(column)](x[..., column].long() + count * steps).sum(1)
+        for column, table in zip(self.id_columns, self.ids.values(), strict=True):
+            count = len(cast("Tensor", table.weight)) // len(steps)
+            output = output + self._look_up(table, x[..., column].long() + count * steps).sum(1)
         return output
+
+    def _look_up(self, table: nn.Module, ids: Tensor) -> Tensor:
+        return functional.embedding(ids, cast("Tensor", table.weight), sparse=self.is_sparse)
 
     @contextmanager
     def sparse_gradients(self) -> Iterator[None]:
         """Give gradients only for the rows that a batch uses. Most optimizers cannot take these."""
-        tables = [table for table in self.ids.values() if isinstance(table, nn.Embedding)]
-        for table in tables:
-            table.sparse = True
+        self.is_sparse = True
         try:
             yield
         finally:
-            for table in tables:
-                table.sparse = False
+            self.is_sparse = False

@@ -352,12 +352,12 @@ def _build_inputs_to_check_local_training(scenario: Scenario) -> LocalTrainingCh
     from fedsim.clients.custom.user_training_class import UserClassTrainingFactory
     from fedsim.clients.training import Trainer
     from fedsim.engine.experiment.build_from_scenario import convert_data_for_model
-    from fedsim.engine.experiment.model_inputs import fit_recurrent_model
+    from fedsim.engine.experiment.model_inputs import fit_model
 
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     work = scenario.client
     data = convert_data_for_model(scenario, scenario.load_data())
-    scenario = fit_recurrent_model(scenario, data)
+    scenario = fit_model(scenario, data)
 
     def trainer() -> Trainer:
         return Trainer(
