@@ -75,8 +75,10 @@ def evaluate_clients(
     current, last_seen = np.full((2, len(clients)), np.nan)
 
     def get_current(group: Ids) -> Rows:
-        models, has_state[clients.searchsorted(group)] = build_client_models(node, params, group, round)
-        return models
+        # One client that holds the pooled data is scored on the test examples of all.
+        owners = group if node.evaluator.data.num_clients > 1 else np.zeros(1, np.int64)
+        models, has_state[clients.searchsorted(group)] = build_client_models(node, params, owners, round)
+        return models if len(owners) == len(group) else np.broadcast_to(models, (len(group), models.shape[1]))
 
     def get_last_seen(group: Ids) -> Rows:
         return build_client_models(node, store.read(LAST_SEEN, group)[1], group, round)[0]

@@ -80,6 +80,13 @@ def _find_last_evaluation(record: RunRecord) -> int:
 def _build_frame(folder: Path, record: RunRecord) -> pd.DataFrame:
     count = record.started.num_clients
     summary = record.ended.summary if record.ended else {}
+    evaluated = _find_last_evaluation(record)
+    # The centralized reference trains as one client, but is scored on all.
+    if (scored := (summary.get("judged") or {}).get("of", count)) != count:
+        scores = _read_evaluation(record.vectors.get(evaluated, {}), scored, summary)
+        frame = pd.DataFrame({"client": np.arange(scored), **scores})
+        frame.attrs["evaluated"] = evaluated
+        return frame
     columns: Columns = {"client": np.arange(count)}
     if len(sizes := set(summary.get("client_sizes", {}).values())) == 1:
         columns["examples"] = np.full(count, sizes.pop())
@@ -91,7 +98,6 @@ def _build_frame(folder: Path, record: RunRecord) -> pd.DataFrame:
         columns["participations"] = np.bincount(np.concatenate([np.zeros(0, np.int64), *cohorts]), minlength=count)
     else:
         log.warning("%s: neither the folder nor its database says who took part in each round", folder)
-    evaluated = _find_last_evaluation(record)
     columns |= _read_evaluation(record.vectors.get(evaluated, {}), count, summary)
     population = read_population(folder, count)
     # Under a trace, the evaluation ranks the clients by their time online, which is no probability.

@@ -148,7 +148,7 @@ class Host:
         plan = self.plan
         loss = plan.task.loss if plan.task else None
         return create_trainer(
-            plan.model, work, self._data, plan.seed, plan.device, loss, plan.custom_training, plan.personal
+            plan.model, work, self._data, plan.seed, plan.device, loss, plan.custom_training, plan.personal, plan.task
         )
 
     def handle(self, node: int, content: RecordDict) -> RecordDict:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
+from fedsim.core.rng import Mask
 from fedsim.data.partitioned import Partitioned, assign_test_examples
 from fedsim.data.reading.validation_set import load_into_memory
 from fedsim.data.synthetic import SyntheticData
@@ -17,10 +18,17 @@ MAX_SHARED_TEST_INDICES = 2**27
 
 def pool_examples(data: ClientData) -> Partitioned:
     """Return the data with one client that holds the examples of all clients."""
+    pooled = pool_training_examples(data, np.zeros(data.num_clients, bool))
+    own, test_index = (index and (index[0], index[1][[0, -1]]) for index in (pooled.own, pooled.test_index))
+    return replace(pooled, own=own, test_index=test_index)
+
+
+def pool_training_examples(data: ClientData, held_out: Mask) -> Partitioned:
+    """Return the data with one client that trains for all but the `held_out` ones. `own_test` keeps all clients."""
     loaded = _to_partitioned(data, "pooled")
-    own, test_index = (index and (index[0], index[1][[0, -1]]) for index in (loaded.own, loaded.test_index))
     # Sorted, so that the result does not depend on the partition.
-    return replace(loaded, order=np.sort(loaded.order), offsets=loaded.offsets[[0, -1]], own=own, test_index=test_index)
+    order = np.sort(loaded.order[np.repeat(~held_out, loaded.num_examples)])
+    return replace(loaded, order=order, offsets=np.array([0, len(order)], loaded.offsets.dtype))
 
 
 def share_test_set(data: ClientData) -> Partitioned:

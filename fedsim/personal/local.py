@@ -13,9 +13,10 @@ State: v_i, all parameters and buffers, whatever `private` names.
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.personalization import ModelParts, PersonalMethod
 
 
@@ -28,6 +29,10 @@ class LocalOnly(PersonalMethod):
     method: Literal["local"] = "local"
     every_round: bool = False
     """Train every client in every round, also when it does not take part."""
+    reference: bool = field(default=False, metadata=ADDED_LATER)
+    """Measure what a client reaches alone, as the entry `local` of `compare:` does. The clients of `evaluate.clients`
+    train in every round, whatever their availability. Each keeps its model from the round in which a second model,
+    trained on four fifths of its examples, scored best on the rest."""
 
     patterns_replace_default: ClassVar[bool] = False
 

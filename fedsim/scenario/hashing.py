@@ -126,6 +126,10 @@ def _collect_hashed_settings(scenario: Scenario, inputs: Sequence[HashedInputFil
     # Sums are added node by node, so the number of nodes affects rounding.
     mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.count_nodes(clients)
     mapping |= {} if scenario.evaluate.held_out is None else {"held_out": scenario.evaluate.held_out}
+    if scenario.reference == "local":
+        # These decide who trains, and which round each client keeps.
+        judge = scenario.task and (scenario.task.score, scenario.task.metric_names[:1])
+        mapping["alone"] = [scenario.evaluate.clients, scenario.evaluate.shared_test, judge]
     has_error_feedback = scenario.uplink is not None and scenario.uplink.feedback != "none"
     rescaled = (scenario.strategy.reuses_updates or has_error_feedback) and scenario.rescales_stored_updates
     mapping["memory"] = {"dtype": scenario.memory.dtype} | ({"of": "gradient"} if rescaled else {})

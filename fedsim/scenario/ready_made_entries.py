@@ -1,19 +1,30 @@
-"""The entries `centralized` and `local` of `compare:`, the usual references for federated methods."""
+"""The entries `centralized` and `local` of `compare:`, the usual references for federated methods.
+
+What depends on the data is added when a study is planned; see `fedsim.study.comparison.references`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
-_TRAINING_SECTIONS = frozenset(
-    "name seed rounds data model client task validation evaluate engine metrics checkpoint on_client_error "  # noqa: SIM905
-    "on_divergence stop folder compare sweep across seeds tune card figure".split()
-)
-"""The sections that keep their meaning without a federation. A ready-made entry drops all others."""
+READY_MADE = {"centralized": "pooled", "local": "personal"}
+"""By name, the section with which an entry becomes an ordinary variant."""
 REMOVED = object()
 """As the value of an override, it removes the key, which then has its default."""
-MAX_EVALUATED_CLIENTS = 100
-"""Each model of `local` is evaluated on the whole test set, so a large population is sampled."""
+FEDERATED_CLIENT_KEYS = ("proximal_mu", "hooks", "objective", "sam_rho", "clip_update")
+"""The keys under `client` that belong to a federated method."""
+_TRAINING_SECTIONS = frozenset(
+    "name seed data_seed rounds data model client task validation evaluate engine metrics checkpoint "  # noqa: SIM905
+    "on_client_error on_divergence folder compare sweep across seeds tune card figure".split()
+)
+"""The sections that keep their meaning without a federation."""
+
+
+def build_ready_made_entry(name: str, scenario: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an entry's overrides, given the scenario as it was written."""
+    overrides = _pool_all_data(scenario) if name == "centralized" else _train_alone(scenario)
+    return overrides | {"strategy": {"name": "fedavg"}}
 
 
 def _get_section(scenario: Mapping[str, Any], name: str) -> Mapping[str, Any]:
@@ -21,40 +32,38 @@ def _get_section(scenario: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     return section if isinstance(section, Mapping) else {}
 
 
+def _drop_federation(scenario: Mapping[str, Any], kept: Collection[str], **keys: Collection[str]) -> dict[str, Any]:
+    """Remove all sections but those of training and the `kept` ones, and some `keys` of each named section."""
+    overrides = {section: REMOVED for section in scenario if section not in {*_TRAINING_SECTIONS, *kept}}
+    for section, names in keys.items():
+        overrides |= {f"{section}.{key}": REMOVED for key in names if key in _get_section(scenario, section)}
+    return overrides
+
+
 def _pool_all_data(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    overrides: dict[str, Any] = {key: REMOVED for key in scenario if key not in _TRAINING_SECTIONS}
-    federated = {
-        "engine": ("nodes", "hosts"),
-        "evaluate": ("held_out",),
-        "client": ("proximal_mu", "hooks", "objective", "sam_rho"),
-    }
-    for section, keys in federated.items():
-        overrides |= {f"{section}.{key}": REMOVED for key in keys if key in _get_section(scenario, section)}
+    has_budget = not _get_section(scenario, "stop").keys().isdisjoint(("max_virtual_s", "max_bytes"))
+    overrides = _drop_federation(
+        scenario,
+        kept=() if has_budget else ("stop",),
+        engine=("nodes", "hosts"),
+        evaluate=("personal_epochs", "personal_lr", "last_seen"),
+        client=FEDERATED_CLIENT_KEYS,
+    )
     if "client_ranks" in _get_section(_get_section(scenario, "model"), "lora"):
         overrides["model.lora.client_ranks"] = None
-    if _get_section(scenario, "evaluate").get("clients") is not None:
-        overrides["evaluate.clients"] = "all"
-    return overrides | {"strategy": {"name": "fedavg"}, "pooled": True}
+    if window := _get_section(scenario, "server").get("average_rounds"):
+        overrides["server.average_rounds"] = window
+    return overrides | {"pooled": "reference"}
 
 
 def _train_alone(scenario: Mapping[str, Any]) -> dict[str, Any]:
-    kept = _TRAINING_SECTIONS | {"participation", "groups", "devices", "faults"}
-    overrides: dict[str, Any] = {key: REMOVED for key in scenario if key not in kept}
-    if _get_section(scenario, "evaluate").get("clients") is None:
-        count = _get_section(scenario, "data").get("clients")
-        is_large = isinstance(count, int) and count > MAX_EVALUATED_CLIENTS
-        overrides |= {"evaluate.clients": MAX_EVALUATED_CLIENTS if is_large else "all", "evaluate.shared_test": True}
-    return overrides | {"strategy": {"name": "fedavg"}, "personal": {"method": "local"}}
+    overrides = _drop_federation(
+        scenario, kept=("groups",), evaluate=("personal_epochs", "personal_lr"), client=("proximal_mu", "clip_update")
+    )
+    return overrides | {"personal": {"method": "local", "reference": True}}
 
 
 def personalize(scenario: Mapping[str, Any]) -> dict[str, Any]:
     """Return the further overrides of an entry that names a personalization method."""
     is_evaluated = _get_section(scenario, "evaluate").get("clients") is not None
     return {"strategy": {"name": "fedavg"}} | ({} if is_evaluated else {"evaluate.clients": "all"})
-
-
-READY_MADE: Mapping[str, Callable[[Mapping[str, Any]], dict[str, Any]]] = {
-    "centralized": _pool_all_data,
-    "local": _train_alone,
-}
-"""For each name, the function that returns the entry's overrides, given the scenario as it was written."""

@@ -17,15 +17,17 @@ from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import plugin as data_plugin
-from fedsim.data.regrouping import pool_examples, share_test_set
+from fedsim.data.regrouping import pool_examples, pool_training_examples, share_test_set
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as model_plugin
 from fedsim.participation import AnyParticipation, Participation
 from fedsim.participation.buffered.config import AnyServer, BufferedServer, RoundServer
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
+from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.named_groups import NamedGroup, combine_devices, combine_participation
 from fedsim.participation.processes.full import Full
+from fedsim.personal.local import LocalOnly
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import AnyPrivacy, ClientSidePrivacy, Privacy
 from fedsim.scenario.card import Card
@@ -186,8 +188,9 @@ class Scenario:
     """The fraction of each client's training examples to hold out at random as a validation set. It replaces the test
     set in evaluations, so that you can tune hyperparameters without the test set. With null, nothing is held out.
     """
-    pooled: bool = field(default=False, metadata=ADDED_LATER)
-    """Give the training examples of all clients to a single client. The entry `centralized` of `compare:` sets this."""
+    pooled: bool | Literal["reference"] = field(default=False, metadata=ADDED_LATER)
+    """Give the training examples of all clients to a single client. With `reference`, which the entry `centralized` of
+    `compare:` sets, nothing counts as traffic, and `evaluate.clients` scores the model on each original client."""
     compare: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = None
     """The strategies and variants that `fedsim compare` runs under the same client availability. A variant has its own
     name and overrides any keys of the scenario: `{name: "all, x10", strategy: {name: fedavg}, client: {lr: 0.05}}`.
@@ -276,14 +279,28 @@ class Scenario:
         return self.seed if self.data_seed is None else self.data_seed
 
     @property
+    def reference(self) -> Literal["centralized", "local"] | None:
+        """Which reference of a comparison this is, if any."""
+        if self.pooled == "reference":
+            return "centralized"
+        return "local" if isinstance(self.personal, LocalOnly) and self.personal.reference else None
+
+    @property
+    def held_out_fraction(self) -> float | None:
+        """`evaluate.held_out`, unless pooling has already removed the examples of those clients."""
+        return None if self.reference == "centralized" else self.evaluate.held_out
+
+    @property
     def effective_participation(self) -> Participation:
         """`participation`, combined with what `groups` say about availability."""
+        if self.reference == "local":
+            return Full()
         return combine_participation(self.participation, self.groups)
 
     @property
     def effective_devices(self) -> Devices | None:
         """`devices`, or their defaults if only `groups` have speeds."""
-        return combine_devices(self.devices, self.groups)
+        return None if self.reference == "local" else combine_devices(self.devices, self.groups)
 
     @property
     def effective_privacy(self) -> Privacy | None:
@@ -341,6 +358,9 @@ class Scenario:
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
         loaded = load_split_data(self)
+        if self.reference == "centralized":
+            held_out = draw_held_out_clients(self.evaluate.held_out, loaded.num_clients, self.effective_data_seed)
+            return pool_training_examples(share_test_set(loaded) if self.evaluate.shared_test else loaded, held_out)
         if self.pooled:
             loaded = pool_examples(loaded)
         return share_test_set(loaded) if self.evaluate.shared_test else loaded

@@ -42,7 +42,7 @@ SHORTHAND_SCHEMA_TITLE = "short"
 
 _NAMED_ENTRY_SCHEMAS: list[dict[str, Any]] = [
     {"enum": [*READY_MADE]},
-    {"type": "object", "required": ["name"], "properties": {"name": {"enum": [*READY_MADE]}}, "maxProperties": 1},
+    {"type": "object", "required": ["name"], "properties": {"name": {"enum": [*READY_MADE]}}},
 ]
 
 

@@ -133,7 +133,10 @@ class ClientEvaluation:
         ids = self.evaluator.clients
         metric = self.evaluator.metric
         trains = ~self.is_held_out
-        last = np.zeros(len(ids), np.int64) if last_rounds is None else last_rounds[ids]
+        last = np.zeros(len(ids), np.int64)
+        if last_rounds is not None:
+            # If the data are pooled, their one client has trained for all.
+            last = last_rounds.take(ids, mode="clip")
         seen = trains & ((last > 0) | (False if from_nodes is None else from_nodes.has_state))
         values = {"client": self._compute_score_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
         if from_nodes is not None and self.has_personal_models:
@@ -308,15 +311,15 @@ def create_client_evaluation(
         return None
     if not task.metrics:
         raise ScenarioError("evaluate.clients: needs a metric, but task.metrics is empty; add one, such as accuracy")
-    if isinstance(requested, int) and requested > data.num_clients:
+    test_data = select_client_test_data(data)
+    counts = (test_data or data).num_examples
+    if isinstance(requested, int) and requested > len(counts):
         raise ScenarioError(
-            f"evaluate.clients: must be at most the number of clients ({data.num_clients}), got {requested}; "
+            f"evaluate.clients: must be at most the number of clients ({len(counts)}), got {requested}; "
             "use a smaller number or `all`"
         )
-    test_data = select_client_test_data(data)
-    counts = data.num_examples if test_data is None else test_data.num_examples
-    chosen = sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
-    held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.effective_data_seed)
+    chosen = choose_scored_clients(scenario, data)
+    held_out = draw_held_out_clients(scenario.evaluate.held_out, len(counts), scenario.effective_data_seed)
     ranked = np.flatnonzero(~held_out)
     ranking = None
     if rates is not None and len(ranked) >= DECILES and np.ptp(rates[ranked]):
@@ -325,6 +328,8 @@ def create_client_evaluation(
     evaluated_on = ON_TRAINING_EXAMPLES if test_data is None else "the own test part of each client"
     evaluated_on = SHARED_TEST_SET if scenario.evaluate.shared_test else evaluated_on
     description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": evaluated_on}
+    if scenario.reference is not None:
+        description["of"] = len(counts)
     if ranking is not None and len(chosen) < data.num_clients:
         description[MISSING_TENTHS] = ranking.explain_empty_tenths(chosen, counts)
     if segments.private_names and has_server(scenario.strategy):
@@ -340,6 +345,13 @@ def create_client_evaluation(
     return ClientEvaluation(
         clients, ranking, description, held_out[chosen], has_own_models, scenario.evaluate.last_seen, weights, named
     )
+
+
+def choose_scored_clients(scenario: Scenario, data: ClientData) -> Ids:
+    """Return the sorted IDs of the clients that `evaluate.clients` samples, or else of all that can be scored."""
+    requested = scenario.evaluate.clients
+    counts = (select_client_test_data(data) or data).num_examples
+    return sample_evaluation_clients(counts, requested if isinstance(requested, int) else None, scenario.seed)
 
 
 def _choose_fine_tuning(scenario: Scenario) -> LocalTrainingConfig | None:

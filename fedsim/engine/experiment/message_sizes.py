@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 
 from fedsim.compression.none import NoCompression
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import Layout, LocalTrainingConfig
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.client_hooks import combine_masks
 from fedsim.core.contracts import Ids
@@ -31,6 +31,8 @@ def build_message_account(
     clock: VirtualClock | None,
 ) -> MessageAccount:
     """Return the account for a run's model, codec, client hooks and server steps."""
+    if scenario.reference == "centralized":
+        return MessageAccount(Layout((), ()), num_clients=1, codec=NoCompression())
     codec = scenario.uplink or NoCompression()
     work = scenario.client.work
     num_scalars: int | Ids | None = work.count_uploaded_scalars(scenario.client)

@@ -28,7 +28,7 @@ def list_scored_examples(scenario: Scenario, data: ClientData) -> dict[str, Hash
     elif data.own is not None and scenario.evaluate.clients is not None:
         scored[OWN] = prints.rows[data.own[0]]
     # These clients count as new, so none of their examples may have been trained on.
-    if scenario.evaluate.held_out is not None:
+    if scenario.held_out_fraction is not None:
         scored[HELD_OUT] = prints.rows[_list_rows_of_held_out_clients(scenario, data)]
     return scored
 
@@ -54,7 +54,7 @@ def list_seen_examples(scenario: Scenario, data: ClientData, source: SeenExample
     trained = prints.rows[data.order] if prints.training is None else prints.training
     own = prints.validation if data.own is None else prints.rows[data.own[0]]
     held_out = prints.test if own is None else np.concatenate([prints.test, own])
-    if scenario.evaluate.held_out is not None:
+    if scenario.held_out_fraction is not None:
         unused = np.sort(prints.rows[_list_rows_of_held_out_clients(scenario, data)])
         trained = _subtract(np.sort(trained), unused)
         held_out = np.concatenate([held_out, unused])

@@ -37,6 +37,14 @@ def check_client_evaluation_enabled(evaluate: EvaluationConfig) -> ProblemIterat
         yield CLIENTS_KEY, f"is required with {key}; give `all` or a number of clients"
 
 
+@register_check("evaluate.personal_epochs", "evaluate.last_seen")
+def reject_own_models_of_pooled_clients(evaluate: EvaluationConfig, pooled: bool | str) -> ProblemIterator:
+    """Reject scores that need each client's training examples, if these are pooled."""
+    if pooled == "reference":
+        key = "last_seen" if evaluate.last_seen else "personal_epochs"
+        yield ("evaluate", key), "needs the clients' own training examples, which `centralized` pools; remove this key"
+
+
 @register_check("evaluate.personal_lr")
 def check_fine_tuning_enabled(evaluate: EvaluationConfig, personal: PersonalMethod | None) -> ProblemIterator:
     """Reject a fine-tuning rate if no client fine-tunes."""

@@ -25,7 +25,7 @@ from fedsim.scenario.config_types import (
 )
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.key_hints import suggest_scenario_key
-from fedsim.scenario.ready_made_entries import READY_MADE, REMOVED, personalize
+from fedsim.scenario.ready_made_entries import READY_MADE, REMOVED, build_ready_made_entry, personalize
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import (
@@ -114,10 +114,12 @@ def expand_compare_entries(
         if options is not None or not isinstance(name, str):
             continue
         if name in READY_MADE:
-            # With further keys, the entry is the user's own baseline.
-            if len(node.entries) == 1:
-                overrides = READY_MADE[name](yaml_node_to_python_value(tree))
-                items[position] = _to_node({"name": name, **overrides}, node.location)
+            if READY_MADE[name] not in map(_get_section_name, node.entries):
+                ready = _to_node(build_ready_made_entry(name, yaml_node_to_python_value(tree)), node.location)
+                assert isinstance(ready, MappingNode)
+                # The entry's own keys are applied last.
+                entries = {key: entry for key, entry in ready.entries.items() if key not in node.entries}
+                items[position] = MappingNode(entries | {**node.entries}, node.location)
                 labels.setdefault(position, name.capitalize())
         elif name in personal:
             items[position] = _expand_personal_entry(node, name, get_config_keys(personal[name]), sections, tree)

@@ -48,7 +48,7 @@ def add_personalization_variants(
     if scenario.personal is not None:
         configured = serialize_config_value(scenario.personal)
         for variant in variants:  # The scenario's options, such as `private`, still hold for its own method.
-            if (variant["personal"] or {}).get("method") == configured["method"]:
+            if (variant.get("personal") or {}).get("method") == configured["method"]:
                 variant["personal"] = configured | variant["personal"]
         if strategies is None and scenario.compare is None and not (scenario.origin and scenario.origin.variants):
             # The scenario's own entry is named after its strategy, so it must not be personalized.
@@ -89,8 +89,9 @@ def _build_personalization_variant(name: str, options: dict[str, str]) -> Comman
         variant["evaluate.personal_epochs"] = values.get("epochs", 1)
         if "lr" in values:
             variant["evaluate.personal_lr"] = values["lr"]
-    elif name == LOCAL:  # Nothing is aggregated, so the scenario's strategy has no meaning.
-        variant |= {"personal": {"method": name, **values}, "strategy": {"name": "fedavg"}}
-    else:
+    elif name != LOCAL:
         variant["personal"] = {"method": name, **values}
+    # Without options, `local` is the ready-made entry.
+    elif values:
+        variant |= {"personal": {"method": name, **values}, "strategy": {"name": "fedavg"}}
     return variant

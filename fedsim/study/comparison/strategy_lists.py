@@ -36,6 +36,7 @@ from fedsim.scenario.default_nodes import unset_gpu_nodes
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.history import KeyPath
 from fedsim.scenario.loading import rebuild
+from fedsim.scenario.ready_made_entries import READY_MADE
 from fedsim.scenario.references import list_intact_references
 from fedsim.scenario.yaml_tree import Node, find_yaml_node_at_path, is_bare_name, yaml_node_to_python_value
 from fedsim.strategies import get_catalog
@@ -149,7 +150,7 @@ def _reject_unknown_strategy(name: str, options: Iterable[str]) -> None:
     strategy name would be accepted as the label of such a variant.
     """
     has_scenario_keys = any(key.partition(".")[0] in get_config_keys(Scenario) for key in options)
-    if has_scenario_keys and name not in get_catalog() and not EXTENSION_POINT.is_plugin_name(name):
+    if has_scenario_keys and name not in {*get_catalog(), *READY_MADE} and not EXTENSION_POINT.is_plugin_name(name):
         hint = f"; {stock}" if (stock := StockFlowerStrategy.suggest_usage(name)) else did_you_mean(name, get_catalog())
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 

@@ -1,0 +1,87 @@
+"""What federation gains: where each method lies between the references `local` and `centralized`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import isfinite
+
+from fedsim.analysis.results.decisions import Paired
+from fedsim.analysis.results.digits import choose_digits
+from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.run_set import RecordedRun
+
+
+def find_reference(results: Results, label: str) -> str | None:
+    """Return `centralized` or `local` if a method is that reference."""
+    for run in results.groups[label][:1]:
+        if run.get_value("pooled") == "reference":
+            return "centralized"
+        if run.get_value("personal.reference") == "true":
+            return "local"
+    return None
+
+
+def find_worst_tenth(results: Results, metric: str) -> str | None:
+    """Return the metric of the clients' worst tenth, if the results have a reference and `metric` is a score."""
+    if not any(find_reference(results, label) for label in results.groups):
+        return None
+    score = metric.partition("_")[2].removesuffix("_mean")
+    return f"personal_{score}_worst_decile"
+
+
+def describe_gaps(settings: Mapping[str, Results], metric: str) -> Iterator[str]:
+    """Yield a sentence for each setting with both references, and one if the clients are a sample."""
+    samples = {}
+    for setting, results in settings.items():
+        references = {label: kind for label in results.groups if (kind := find_reference(results, label))}
+        if text := _describe_gap(results, references, metric):
+            yield f"{setting}: {text}" if setting else text
+        runs = (run for label in references for run in results.counted[label].values())
+        samples |= dict.fromkeys(filter(None, map(_describe_sample, runs)))
+    yield from [*samples][:1]
+
+
+def _describe_sample(run: RecordedRun) -> str:
+    judged = run.client_evaluation
+    if run.get_value("evaluate.clients") == "all" or judged.get("clients") == judged.get("of"):
+        return ""
+    return f"The clients' scores are those of a random {judged.get('clients')} of {judged.get('of')} clients."
+
+
+def _describe_gap(results: Results, references: Mapping[str, str], metric: str) -> str:
+    declaration = results.runs.define(metric)
+    is_score = metric.startswith(("test_", "personal_")) and declaration.better is not None
+    if sorted(references.values()) != ["centralized", "local"] or not is_score:
+        return ""
+    paired = results.compare(metric)
+    central, alone = sorted(references, key=references.__getitem__)
+    means = {label: one.mean for label, one in paired.intervals.items() if _is_comparable(results, paired, label)}
+    if paired.obstacles or not means.keys() >= {central, alone}:
+        return ""
+    names = {label: method.name for label, method in results.methods.items()}
+    digits = choose_digits(means[central], declaration)
+    ends = [f"{names[label]} ({digits.format(means[label])})" for label in (alone, central)]
+    gap = means[central] - means[alone]
+    difference = paired.judge(central, alone).interval
+    # A share of a gap that may be noise could have any size.
+    is_noise = difference.count > 1 and not difference.sign_if_significant
+    if is_noise or not gap or (gap > 0) != (declaration.better == "higher"):
+        return f"{ends[1]} is not clearly better than {ends[0]}, so there is no gap for federation to close."
+    shares = [
+        (names[label], round(100 * (mean - means[alone]) / gap))
+        for label, mean in means.items()
+        if label not in references
+    ]
+    if not shares:
+        return ""
+    (name, share), *others = shares
+    clauses = [f"{name} closes {share}%", *(f"{name} {share}%" for name, share in others)]
+    return f"Of the gap between {ends[0]} and {ends[1]}, {', '.join(clauses)}."
+
+
+def _is_comparable(results: Results, paired: Paired, label: str) -> bool:
+    conditions = [
+        results.methods[label].conditions,
+        *(run.entry.conditions for run in results.groups[label] if run.entry),
+    ]
+    return isfinite(paired.intervals[label].mean) and not any("different data" in text for text in conditions)
