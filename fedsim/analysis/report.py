@@ -21,6 +21,7 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
+from fedsim.analysis.results.references import describe_gaps
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.variance import average_between, describe_second_half
 from fedsim.analysis.results.vectors import read_cluster_assignments
@@ -149,6 +150,8 @@ class Report:
         tables = [
             build_metric_table(results, name, results.compare(name), "last evaluation", shown) for name in metrics
         ]
+        if gains := [*describe_gaps({"": results}, results.runs.main_metric or "")]:
+            tables.insert(0, Table.from_columns("What federation gains", {"": gains}))
         tables += [*build_client_tables(results), *list_budget_tables(results, next(iter(metrics), ""))]
         if notes := list_caveats({"": results}, GENERAL):
             tables.append(Table.from_columns("Caveats", {"": notes}))

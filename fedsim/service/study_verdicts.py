@@ -17,6 +17,7 @@ from fedsim.analysis.results.decisions import INTERVALS, Paired
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import rank_notes
 from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.references import describe_gaps
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, format_key_value
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
 from fedsim.analysis.views.cells import format_interval
@@ -98,6 +99,7 @@ def _describe_study(store: Store, runs: Sequence[RecordedRun], plan_hash: str | 
     for setting, results in settings.items():
         paired = results.compare(metric)
         text = state_verdict(paired, results.titles, declaration, percent=percent)
+        text = " ".join([text, *describe_gaps({"": results}, metric)])
         leader = _describe_leader(paired, results.titles, declaration, percent)
         decisions = {name: serialize_decision(decision) for name, decision in paired.decisions.items()}
         verdicts.append(

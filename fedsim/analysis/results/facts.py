@@ -22,6 +22,7 @@ from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.methods import COLLAPSED, Method, Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
+from fedsim.analysis.results.references import find_reference
 from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
@@ -333,6 +334,8 @@ def format_mean(results: Results, label: str, metric: str) -> str:
 
 
 def _variance(results: Results, label: str) -> str:
+    if find_reference(results, label):
+        return ""
     mean = compute_t_confidence_interval([*results.read_late_variances(label).values()]).mean
     return choose_digits(mean).format(mean) if isfinite(mean) else ""
 

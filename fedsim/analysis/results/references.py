@@ -9,6 +9,7 @@ from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RecordedRun
+from fedsim.metrics.client_scores import SHARED_TEST_SET
 
 
 def find_reference(results: Results, label: str) -> str | None:
@@ -21,12 +22,13 @@ def find_reference(results: Results, label: str) -> str | None:
     return None
 
 
-def find_worst_tenth(results: Results, metric: str) -> str | None:
-    """Return the metric of the clients' worst tenth, if the results have a reference and `metric` is a score."""
-    if not any(find_reference(results, label) for label in results.groups):
-        return None
-    score = metric.partition("_")[2].removesuffix("_mean")
-    return f"personal_{score}_worst_decile"
+def find_worst_tenth(results: Results) -> str | None:
+    """Return the metric of the clients' worst tenth, if a reference is scored on each client's own rows."""
+    for label in results.groups:
+        for run in results.counted[label].values() if find_reference(results, label) else ():
+            if run.client_evaluation.get("on", SHARED_TEST_SET) != SHARED_TEST_SET:
+                return f"personal_{run.client_evaluation.get('metric')}_worst_decile"
+    return None
 
 
 def describe_gaps(settings: Mapping[str, Results], metric: str) -> Iterator[str]:
@@ -49,14 +51,19 @@ def _describe_sample(run: RecordedRun) -> str:
 
 
 def _describe_gap(results: Results, references: Mapping[str, str], metric: str) -> str:
-    declaration = results.runs.define(metric)
-    is_score = metric.startswith(("test_", "personal_")) and declaration.better is not None
-    if sorted(references.values()) != ["centralized", "local"] or not is_score:
+    if sorted(references.values()) != ["centralized", "local"] or not metric.startswith(("test_", "personal_")):
         return ""
-    paired = results.compare(metric)
     central, alone = sorted(references, key=references.__getitem__)
+    judged = next((run.client_evaluation for run in results.counted[alone].values()), {})
+    # On the clients' own rows, `local` has no score that compares with one on the whole test set.
+    if metric.startswith("test_") and judged.get("on") != SHARED_TEST_SET:
+        own = f"personal_{judged.get('metric')}_mean"
+        text = _describe_gap(results, references, own)
+        return text and f"By {results.get_title(own)}: {text}"
+    declaration = results.runs.define(metric)
+    paired = results.compare(metric)
     means = {label: one.mean for label, one in paired.intervals.items() if _is_comparable(results, paired, label)}
-    if paired.obstacles or not means.keys() >= {central, alone}:
+    if paired.obstacles or declaration.better is None or not means.keys() >= {central, alone}:
         return ""
     names = {label: method.name for label, method in results.methods.items()}
     digits = choose_digits(means[central], declaration)

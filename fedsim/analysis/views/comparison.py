@@ -28,6 +28,7 @@ from fedsim.analysis.results.paired_statistics import (
     compute_extra_rounds_to_target,
     compute_median_rounds_to_target,
 )
+from fedsim.analysis.results.references import describe_gaps, find_worst_tenth
 from fedsim.analysis.results.run_set import note_training_examples
 from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
@@ -62,7 +63,7 @@ if TYPE_CHECKING:
 
 _CHOSEN_TARGET = "No target was set, so fedsim chose one: 95% of the best method's improvement."
 _UNRELIABLE_VARIANCE = "variance (unreliable)"
-_ESSENTIAL_COLUMNS = ("attack success", "epsilon", "tuning margin")
+_ESSENTIAL_COLUMNS = ("attack success", "epsilon", "tuning margin", "clients' mean", "worst tenth")
 MAX_PANELS = 6
 _ARROWS = {"higher": " ↑", "lower": " ↓", None: ""}
 
@@ -101,6 +102,7 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
     else:
         on_variance = list_caveats({"": results}, SAMPLING_VARIANCE, *results.runs.list_update_error())
         notes = [*dict.fromkeys([*major, *definitions, *minor, *on_variance])]
+    notes[:0] = describe_gaps({"": results}, main.metric)
     if paired.decisions:
         notes.insert(0, state_verdict(paired, results.titles, results.define(main.metric), with_intervals=False))
     title = f"Result of {count_noun(len(comparison.seeds), 'seed')}: {table.title}"
@@ -140,6 +142,10 @@ def _list_answer_columns(comparison: ComparisonStatistics, main: ComparisonMetri
     """The user's other metrics come first, and then the columns of `facts.py`."""
     results = comparison._results
     readers: dict[str, Callable[[Results, str], str]] = {}
+    if worst := find_worst_tenth(results):
+        if not main.metric.startswith("personal_"):
+            readers["clients' mean"] = partial(format_mean, metric=worst.replace("worst_decile", "mean"))
+        readers["worst tenth"] = partial(format_mean, metric=worst)
     for measure in comparison.measures:
         name = measure.metric
         is_score = name.startswith("test_") and name != "test_loss"
@@ -299,6 +305,7 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
     if (main := comparison._main) and len(comparison.labels) > 1:
         verdict = state_verdict(_pair_as_shown(comparison, main), results.titles, results.define(main.metric))
         notes.append(f"By {main.title}, with {INTERVALS}: {verdict}")
+        notes += describe_gaps({"": results}, main.metric)
     if (target := comparison.target) is not None:
         heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
