@@ -22,7 +22,7 @@ departure = scheduled + pd.to_timedelta(flights.dep_delay, unit="min")
 table = flights[["tailnum", "origin", "dest", "distance", "hour", "air_time"]].rename(columns={"tailnum": "aircraft"})
 table.insert(1, "departure", departure)
 # The winds follow the season. This is 1 at New Year, and -1 in July.
-table.insert(6, "winter", np.cos(2 * np.pi * scheduled.dt.dayofyear / 365).round(3))
+table.insert(6, "winter", np.cos(2 * np.pi * scheduled.dt.day_of_year / 365).round(3))
 table = table.sort_values(["departure", "aircraft"])
 table.to_csv("flights.csv", index=False)
 
