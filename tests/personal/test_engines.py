@@ -20,6 +20,7 @@ RANDOM = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strateg
 CASES = {
     "ditto with a private head": digits({"method": "ditto", "private": ["head"]}, model=NORMALIZED, **RANDOM),
     "local in every round": digits({"method": "local", "every_round": True}, **RANDOM),
+    "local as a reference": digits({"method": "local", "reference": True}, model=NORMALIZED, **RANDOM),
     "custom": digits(ref("Average"), **RANDOM),
     **{method: digits(method, **RANDOM) for method in METHODS},
 }

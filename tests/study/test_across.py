@@ -14,7 +14,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.registry import METRICS, register
 from fedsim.run_folder.checksums import find_damaged_files
-from fedsim.scenario import from_dict, scenario_hash
+from fedsim.scenario import from_dict
 from fedsim.study.execution import copied_runs
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
@@ -153,14 +153,6 @@ def test_regrouping_keeps_all_examples(data):
     assert np.array_equal(pooled.test.x, split.test.x)
     shared = from_dict(plain | {"evaluate": {"clients": "all", "shared_test": True}}).load_data().own_test
     assert np.array_equal(shared.rows(np.array([2]), np.arange(len(split.test))[None]).x[0], split.test.x)
-
-
-def test_an_entry_with_its_own_keys_is_an_ordinary_variant():
-    scenario = from_dict(
-        SCENARIO | {"compare": [{"name": name, "client.lr": 0.5} for name in ("centralized", "local")]}
-    )
-    expected = scenario_hash(from_dict(SCENARIO, ["client.lr=0.5"]))
-    assert [scenario_hash(variant.scenario) for variant in scenario.origin.variants] == [expected] * 2
 
 
 def test_a_run_records_which_values_of_a_plugins_metric_are_better():

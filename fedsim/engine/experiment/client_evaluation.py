@@ -322,7 +322,7 @@ def create_client_evaluation(
     held_out = draw_held_out_clients(scenario.evaluate.held_out, len(counts), scenario.effective_data_seed)
     ranked = np.flatnonzero(~held_out)
     ranking = None
-    if rates is not None and len(ranked) >= DECILES and np.ptp(rates[ranked]):
+    if rates is not None and len(rates) >= len(ranked) >= DECILES and np.ptp(rates[ranked]):
         ranking = ClientRanking(rates, ranked)
     clients = ClientEvaluator(evaluator, task.metrics[0], chosen, _choose_fine_tuning(scenario))
     evaluated_on = ON_TRAINING_EXAMPLES if test_data is None else "the own test part of each client"
