@@ -14,6 +14,7 @@ CASES = {
     "fedper with fedhyper": digits("fedper", strategy={"name": "fedavg", "correction": {"name": "fedhyper"}}),
     "fedper with scaffold": digits("fedper", strategy={"name": "scaffold"}),
     "fedper with fisher": digits("fedper", strategy={"name": "fisher"}),
+    "local as a reference": digits({"method": "local", "reference": True}),
     "custom": digits(ref("Average")),
 }
 

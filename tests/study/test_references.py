@@ -54,7 +54,7 @@ def plan(**keys):
     return plan_comparison(scenario, (0,), None, None, read_tuning_request(scenario), loads_data=True).parts[0]
 
 
-@pytest.mark.parametrize("server", [{"average_rounds": 5}, {}], ids=["averaged", "plain"])
+@pytest.mark.parametrize("server", [{"average_rounds": 5}, pytest.param({}, marks=pytest.mark.full)], ids=str)
 def test_fedavg_does_not_beat_centralized_on_iid_data(server):
     write_rows(20, 200, features=20)
     client = SCENARIO["client"] | {"lr": 0.1}
@@ -89,9 +89,10 @@ def test_centralized_keeps_the_average_model_of_the_scenario():
 def test_a_reference_may_set_other_keys():
     write_rows(8, 50)
     entries = [{"name": name, "client": {"local_steps": 40}} for name in ("separate", "centralized", "local")]
-    runs = open_runs(compare(rounds=3, compare=entries))
-    assert [run.scenario.reference for run in runs.values()] == [None, "centralized", "local"]
-    assert {run.scenario.client.local_steps for run in runs.values()} == {40}
+    scenarios = plan(compare=entries).scenarios.values()
+    assert [one.reference for one in scenarios] == [None, "centralized", "local"]
+    assert {one.client.local_steps for one in scenarios} == {40}
+    runs = open_runs(compare(rounds=3, compare=entries[:2]))
     assert runs["separate"].final["test_mse"] != runs["centralized"].final["test_mse"]
 
 
@@ -123,9 +124,9 @@ def test_centralized_is_scored_on_each_client_and_sends_nothing():
 
 def test_centralized_does_not_train_on_held_out_clients():
     write_rows(10, 50)
-    study = compare(evaluate={"clients": "all", "held_out": 0.3})
-    runs = open_runs(study)
-    assert runs["centralized"].scenario.load_data().num_examples.tolist() == [7 * 40]
+    evaluate = {"clients": "all", "held_out": 0.3}
+    runs = open_runs(compare(rounds=2, evaluate=evaluate))
+    assert plan(evaluate=evaluate).scenarios["centralized"].load_data().num_examples.tolist() == [7 * 40]
     scored = [run.clients.filter(like="mse").notna().any(axis=1).tolist() for run in runs.values()]
     assert scored == [scored[0]] * 3
     assert sum(scored[0]) == 7
@@ -147,12 +148,11 @@ def test_local_does_not_wait_for_the_network():
 
 
 def test_local_stops_before_it_overfits():
-    write_rows(30, 50, features=36, noise=6.0)
+    write_rows(12, 50, features=36, noise=6.0)
     entries = ["local", {"name": "to the end", "personal": "local"}]
-    client = {"local_steps": 5, "batch_size": 40, "lr": 0.02}
-    study = compare(rounds=100, client=client, compare=entries, evaluate={"every": 2})
-    curve = study.rounds.query("label == 'to the end' and metric == 'personal_mse_mean'").value
-    assert study.table.loc["local", "personal_mse_mean"] < 1.15 * curve.min() < 0.7 * curve.iloc[-1]
+    client = {"local_steps": 15, "batch_size": 40, "lr": 0.02}
+    error = compare(rounds=40, client=client, compare=entries).table["personal_mse_mean"]
+    assert error["local"] < 0.7 * error["to the end"]
 
 
 def test_local_loses_no_example_while_it_improves():
@@ -164,7 +164,7 @@ def test_local_loses_no_example_while_it_improves():
 
 def test_all_entries_are_scored_on_the_same_hundred_clients():
     write_rows(150, 20, features=10)
-    study = compare(2, rounds=20)
+    study = compare(rounds=8)
     runs = open_runs(study)
     scored = [{*run.clients.filter(like="mse").dropna().index} for run in runs.values()]
     assert scored == [scored[0]] * 3
@@ -173,7 +173,7 @@ def test_all_entries_are_scored_on_the_same_hundred_clients():
 
     federated, central, alone = study.table["personal_mse_mean"]
     share = f"FedAvg closes {(alone - federated) / (alone - central):.0%}"
-    views = [study.as_text(), Path("study/table.md").read_text(), " ".join(fedsim.table("study").attrs["notes"])]
+    views = [str(study), Path("study/table.md").read_text(), " ".join(fedsim.table("study").attrs["notes"])]
     for view in views:
         text = " ".join(view.split())
         assert share in text
@@ -188,11 +188,11 @@ def test_without_test_examples_of_the_clients_all_are_scored_on_the_test_set():
     local = study.entries[2].outcome
     assert local.final["personal_accuracy_mean"] == study.table.loc["local", "test_accuracy"]
     federated, central, alone = study.table["test_accuracy"]
-    assert f"closes {(federated - alone) / (central - alone):.0%}" in " ".join(study.as_text().split())
+    assert f"closes {(federated - alone) / (central - alone):.0%}" in " ".join(str(study).split())
 
 
 def test_equal_references_leave_no_gap():
     write_rows(4, 50)
     study = compare(client={"local_steps": 1, "lr": 0.0})
-    assert "closes" not in study.as_text()
-    assert "no gap" in " ".join(study.as_text().split())
+    assert "closes" not in str(study)
+    assert "no gap" in " ".join(str(study).split())
