@@ -25,6 +25,7 @@ from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.error_messages import did_you_mean, format_value
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.tuning import count_allowed_runs
+from fedsim.study.comparison.references import is_foreign_key
 from fedsim.study.execution.run_execution import PlannedRun
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
 from fedsim.study.tuning.adaptive import TAU, TAU_STEP, is_adaptive, read_open_tau
@@ -329,7 +330,7 @@ def free_default_options(
     def is_free(label: str, key: str) -> bool:
         is_written = any(_are_scenario_keys_equal_or_nested(key, own) for own in written[label])
         is_idle = explain_idle_option(scenarios[label], key, request.axes) is not None
-        return not (is_written or is_idle or _config_lacks_key(scenarios[label], key))
+        return not (is_written or is_idle or _config_lacks_key(scenarios[label], key) or is_foreign_key(scenarios[label], key))
 
     unclaimed = [key for key in request.axes if not any(is_free(label, key) for label in scenarios)]
     kept = {}
@@ -353,7 +354,9 @@ def _choose_grids(
         grid: dict[str, tuple[Any, ...]] = {}
         for key, values in {**request.default_axes, **request.axes_by_label.get(label, request.axes)}.items():
             is_momentum = key == MOMENTUM and request.momentum
-            if is_momentum and (reason := explain_no_momentum(scenario)):
+            if is_foreign_key(scenario, key):
+                skip_reasons[label, key] = "it has no such option"
+            elif is_momentum and (reason := explain_no_momentum(scenario)):
                 skip_reasons[label, key] = reason
             elif not is_momentum and _config_lacks_key(scenario, key):
                 skip_reasons[label, key] = "it has no such option"
@@ -469,7 +472,7 @@ def _reject_untunable_keys(
             hint = did_you_mean(key.split(".")[0], TUNABLE_SECTIONS)
             problems.append(f"{option}: only keys under {', '.join(TUNABLE_SECTIONS)} can be tuned{hint}")
         elif all(skip_reasons.get((label, key)) not in (None, FIXED_BY_SETTING) for label in scenarios):
-            lacking = [_config_lacks_key(scenario, key) for scenario in scenarios.values()]
+            lacking = [_config_lacks_key(one, key) or is_foreign_key(one, key) for one in scenarios.values()]
             if all(lacking):
                 holders = (_get_by_dotted_key(scenario, section) for scenario in scenarios.values())
                 known = {name for config in holders if is_dataclass(config) for name in _list_config_keys(config)}
