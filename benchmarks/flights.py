@@ -103,7 +103,9 @@ def main() -> None:
     scores = fedsim.table(folder / "study", metric="personal_mae_mean")["personal_mae_mean", "mean"]
     passes = True
     for entry, own in models.items():
-        errors = pd.Series([flights.measure_error(model, tests[name]) for name, model in zip(names, own, strict=True)], names)
+        errors = pd.Series(
+            [flights.measure_error(model, tests[name]) for name, model in zip(names, own, strict=True)], names
+        )
         plain = np.mean([errors[sample].mean() for sample in samples])
         score = scores[entry.capitalize()]
         print(f"{entry}: fedsim {score:.2f} min, plain loop {plain:.2f} min ({score / plain - 1:+.1%})")

@@ -20,8 +20,8 @@ from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_con
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import GENERAL, list_caveats
 from fedsim.analysis.results.grouped import Results, reduce_curve
-from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.references import describe_gaps
+from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, find_common_scenario_name, flatten_yaml
 from fedsim.analysis.results.run_set import RunSet
 from fedsim.analysis.results.variance import average_between, describe_second_half
 from fedsim.analysis.results.vectors import read_cluster_assignments

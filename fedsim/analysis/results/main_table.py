@@ -31,6 +31,7 @@ from fedsim.analysis.results.paired_statistics import (
     CONFIDENCE_LEVEL,
     compute_t_confidence_interval,
 )
+from fedsim.analysis.results.references import describe_gaps
 from fedsim.analysis.results.run_set import (
     METHOD,
     Coordinates,
@@ -226,6 +227,8 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
     table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
+    if measures[0].budget is None and measures[0].target is None:
+        table.notes.extend(describe_gaps(table.settings, measures[0].metric))
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
     table.notes.extend(runs.describe_earlier_runs(keys))

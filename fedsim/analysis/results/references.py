@@ -22,6 +22,11 @@ def find_reference(results: Results, label: str) -> str | None:
     return None
 
 
+def list_federated(results: Results) -> list[str]:
+    """Return the labels of the methods that take time and traffic: all but the references, unless none is left."""
+    return [label for label in results.groups if not find_reference(results, label)] or [*results.groups]
+
+
 def find_worst_tenth(results: Results) -> str | None:
     """Return the metric of the clients' worst tenth, if a reference is scored on each client's own rows."""
     for label in results.groups:

@@ -18,6 +18,7 @@ from fedsim.analysis.results.facts import Settings
 from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.paired_statistics import rounds_to_target
+from fedsim.analysis.results.references import list_federated
 from fedsim.analysis.results.run_set import METHOD, RecordedRun, RunSet, list_axes, pick_run_per_seed
 from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.analysis.results.x_axis import read_cost
@@ -85,10 +86,11 @@ class TargetCosts:
 
     @cached_property
     def rows(self) -> list[CostRow]:
-        """The rows in the study's order."""
+        """The rows in the study's order. The references have no costs to compare."""
         rows = []
         for setting, results in self.settings.items():
-            for label, runs in results.groups.items():
+            for label in list_federated(results):
+                runs = results.groups[label]
                 # A part of a card leaves runs out. They have neither reached the target nor missed it.
                 begun = pick_run_per_seed(
                     run for run in runs if run.row.summary.get("status") is not None or not run.succeeded

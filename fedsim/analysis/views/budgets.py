@@ -15,6 +15,7 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, Vector, compute_band_at
 from fedsim.analysis.results.decisions import Paired
 from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.references import find_reference, list_federated
 from fedsim.analysis.results.x_axis import (
     BYTES_UP,
     TIME_AXIS,
@@ -123,7 +124,7 @@ def build_budget_curves(metric: str, results: Results) -> list[TrainingBudgetCur
     """Return a metric's curves over simulated time and over client updates, if every run simulates time."""
     curves = []
     for axis in (TIME_AXIS, UPDATES_AXIS):
-        runs: dict[str, dict[int, tuple[Vector, Vector]]] = {label: {} for label in results.groups}
+        runs: dict[str, dict[int, tuple[Vector, Vector]]] = {label: {} for label in list_federated(results)}
         for label, seeds in runs.items():
             for seed, (rounds, values) in results.read_budget_curves(metric, label).items():
                 seeds[seed] = locate_rounds(results.runs, [results.drawn[label][seed]], [axis], rounds), values
@@ -161,6 +162,8 @@ def plot_against_bytes_sent(panel: MetricSubplot, results: Results) -> MetricSub
     """Return a copy of a plot with total bytes sent on the x axis, or None if all strategies sent about as much."""
     curves = {}
     for label, curve in panel.curves.items():
+        if find_reference(results, label):
+            continue
         axes = [name for name in TRAFFIC_METRICS if results.read_curves(name, label, drawn=True)][:1]
         curves[label] = replace(
             curve, rounds=locate_rounds(results.runs, results.drawn[label].values(), axes, curve.rounds)
@@ -176,7 +179,8 @@ def list_budget_tables(
 ) -> Iterator[Table]:
     """Yield the metric after equal time and equally many updates, and the time and updates needed for a target."""
     names = results.titles
-    baseline = names[results.baseline or next(iter(names))]
+    federated = list_federated(results)
+    baseline = names[results.baseline if results.baseline in federated else federated[0]]
     for curves in build_budget_curves(metric, results):
         named = replace(curves, runs={names[label]: runs for label, runs in curves.runs.items()}, decides=decides)
         yield named.tabulate_at_equal_budget(baseline)

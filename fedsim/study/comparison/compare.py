@@ -38,6 +38,7 @@ from fedsim.study.checks import check_study
 from fedsim.study.comparison.client_weights import note_equal_client_weights
 from fedsim.study.comparison.collapsed_choices import mark_collapsed_choices
 from fedsim.study.comparison.compared_methods import name_entries
+from fedsim.study.comparison.references import match_cohort, score_on_same_rows
 from fedsim.study.comparison.seeds import choose_seeds, warn_of_unused_seeds
 from fedsim.study.comparison.strategy_lists import (
     find_explicitly_set_keys,
@@ -456,10 +457,12 @@ def _plan_setting(
         )
     entries = get_compared_methods_by_label(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     scenarios = share_metrics(_build_compared_scenarios(scenario, entries), others)
+    scenarios = score_on_same_rows(scenarios, is_tuned=tune is not None)
     scenarios = splits.fix_all(scenarios, is_tuned=tune is not None)
+    written = find_explicitly_set_keys(scenario, entries)
+    scenarios = match_cohort(scenario, scenarios, written, {} if tune is None else tune.all_axes)
     grid = None
     if tune is not None:
-        written = find_explicitly_set_keys(scenario, entries)
         changed = find_explicitly_set_keys(replace(scenario, origin=None), entries)
         kept = free_default_options(tune, scenarios, written, changed)
         grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys)
@@ -594,7 +597,9 @@ def _describe_setting_differences(
         hashes = _hash_sections_that_must_match(scenario, input_hashes[label])
         differences = [note for key, note in DIFFERENCE_NOTES.items() if hashes[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
-        if any(
+        # To do without the federation is what a reference is for.
+        is_federated = not (scenario.reference or scenarios[reference].reference)
+        if is_federated and any(
             do_runs_differ_in_participants(runs[label, seed], runs[reference, seed], all_replied=all_replied)
             for seed in seeds
         ):

@@ -156,8 +156,8 @@ def _run_shuffles(
         folder.mkdir(exist_ok=True)
     plan: dict[tuple[str, int], PlannedRun] = {}
     for index, entry in enumerate(actual.entries):
-        # A run that broke off has only a part of its schedule.
-        if entry.outcome.exit_code:
+        # A run that broke off has only a part of its schedule, and absence does not affect a reference.
+        if entry.outcome.exit_code or scenarios[entry.label].reference:
             continue
         run = ActualRun.read(replace(scenarios[entry.label], seed=entry.seed), entry.outcome)
         if not run.has_absences:

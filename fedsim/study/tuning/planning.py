@@ -330,7 +330,9 @@ def free_default_options(
     def is_free(label: str, key: str) -> bool:
         is_written = any(_are_scenario_keys_equal_or_nested(key, own) for own in written[label])
         is_idle = explain_idle_option(scenarios[label], key, request.axes) is not None
-        return not (is_written or is_idle or _config_lacks_key(scenarios[label], key) or is_foreign_key(scenarios[label], key))
+        return not (
+            is_written or is_idle or _config_lacks_key(scenarios[label], key) or is_foreign_key(scenarios[label], key)
+        )
 
     unclaimed = [key for key in request.axes if not any(is_free(label, key) for label in scenarios)]
     kept = {}
