@@ -28,4 +28,4 @@ table.to_csv("flights.csv", index=False)
 
 online = {"aircraft": table.aircraft, "start": table.departure - pd.Timedelta(minutes=90), "end": table.departure}
 pd.DataFrame(online).to_csv("online.csv", index=False)
-print(f"flights.csv and online.csv: {len(table):,} flights of {table.aircraft.nunique()} aircraft")
+print(f"flights.csv and online.csv: {len(table):,} flights of {table.aircraft.nunique()} aircraft")  # noqa: T201
