@@ -186,7 +186,7 @@ def test_each_entry_is_scored_by_a_metric_that_it_reports(tmp_path):
 
 def test_local_training_alone_keeps_the_keys_that_programs_read(tmp_path):
     found = compare(tmp_path, compare=["local"], tune={"budget": 2})
-    assert [*found.tuning.best_settings_by_method["local"].values] == ["client.lr", "strategy.server_lr"]
+    assert [*found.tuning.best_settings_by_method["local"].values] == ["client.lr"]
     assert found.table.sampling_variance.tolist() == [0]
 
 

@@ -25,6 +25,7 @@ from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.ambiguities import reject_ambiguous_task
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
+from fedsim.engine.experiment.client_evaluation import choose_scored_clients
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.declared_padding import ignore_declared_padding
 from fedsim.engine.experiment.embedded_columns import reject_unfit_embeddings
@@ -214,8 +215,13 @@ def _assemble_experiment(
     scenario: Scenario, data: ClientData, inputs: tuple[HashedInputFile, ...], branch: BranchPoint | None
 ) -> Experiment:
     held_out = None
-    if scenario.evaluate.held_out is not None:
-        held_out = draw_held_out_clients(scenario.evaluate.held_out, data.num_clients, scenario.effective_data_seed)
+    if scenario.held_out_fraction is not None:
+        held_out = draw_held_out_clients(scenario.held_out_fraction, data.num_clients, scenario.effective_data_seed)
+    if scenario.reference == "local":
+        # A client that is not scored would train in vain.
+        is_unscored = ~np.isin(np.arange(data.num_clients), choose_scored_clients(scenario, data))
+        if is_unscored.any():
+            held_out = is_unscored if held_out is None else held_out | is_unscored
     # A method that takes examples for its server must meet the same devices as the others.
     read_labels = LabelReader(data)
     server_examples = None
