@@ -20,6 +20,15 @@ def keep_positions(scenario: dict[str, Any], stored: StoredRun) -> None:
             section["client_ids"] = "positions"
 
 
+def keep_names_in_groups(scenario: dict[str, Any], stored: StoredRun) -> None:
+    """Up to release 0.12, numbers that fit both as the clients' names and as positions were names."""
+    for group in (scenario.get("groups") or {}).values():
+        if group and group.get("clients") and group.get("client_ids") is None:
+            names = stored.read_preprocessing().get("clients") or ()
+            if {*map(str, group["clients"])} <= {*names}:
+                group["client_ids"] = "names"
+
+
 def _list_sections(value: Any) -> Iterator[dict[str, Any]]:
     if isinstance(value, dict):
         yield value

@@ -45,6 +45,7 @@ def keep_former_task(scenario: dict[str, Any], stored: StoredRun) -> None:
         # A regression scored its clients by the first of these.
         "metrics": ["mse", "mae", "r2"] if summary.get("judged", {}).get("metric") == "mse" else None,
         "score": _find_score(scenario, task),
+        "output_scale": _find_output_scale(scenario, task, record.get("model") or {}),
     }
     if changes := {key: value for key, value in former.items() if value is not None and task.get(key) is None}:
         scenario["task"] = task | changes
@@ -60,10 +61,20 @@ def _find_loss(scenario: dict[str, Any], record: dict[str, Any], has_accuracy: b
     return None if is_numbered or len(classes) <= 2 else "cross_entropy"
 
 
-def _find_positive(task: dict[str, Any], record: dict[str, Any]) -> str | None:
+def _find_positive(task: dict[str, Any], record: dict[str, Any]) -> Any:
     classes = record.get("classes") or ()
     is_used = _ONE_SIDED & {task.get("score"), *_list_metrics(task)} or "pos_weight" in str(task.get("loss"))
-    return classes[1] if is_used and len(classes) == 2 and isinstance(classes[1], str) else None
+    if not is_used or len(classes) != 2:
+        return None
+    return classes[1] if isinstance(classes[1], str) or classes[0] > 0 else None
+
+
+def _find_output_scale(scenario: dict[str, Any], task: dict[str, Any], model: dict[str, Any]) -> str | None:
+    """A last sigmoid or softmax was read as logits, and the outputs under a user's loss were scored as they are."""
+    if ":" not in str((task.get("loss") or {}).get("kind")):
+        return "logits" if ":" in scenario["model"]["name"] and model.get("scale") == "logits" else None
+    is_regression = model.get("meaning") == "numbers" and not model["num_classes"]
+    return model.get("scale") if is_regression or model.get("scale") == "logits" else None
 
 
 def _may_have_padding(scenario: dict[str, Any], record: dict[str, Any]) -> bool:

@@ -55,6 +55,7 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         scores.keep_former_task,
         scores.keep_scaled_scores,
         client_files.keep_positions,
+        client_files.keep_names_in_groups,
         client_files.keep_plain_edges,
         image_folders.keep_folders_as_classes,
     ],
