@@ -36,6 +36,7 @@ class GivenArrays:
     has_narrow_integers : whether the features are unscaled integers that became floats, because they are not int64.
     lacks_divisor : whether they are bytes without `divide_by`, which only tokens may be.
     columns : the names of the features, if they came from a frame.
+    sorted_by : the frame's column of timestamps that its rows follow, and whether they rise.
     """
 
     has_test_set: bool = False
@@ -43,6 +44,7 @@ class GivenArrays:
     has_narrow_integers: bool = False
     lacks_divisor: bool = False
     columns: tuple[str, ...] = ()
+    sorted_by: tuple[str, bool] | None = None
 
 
 @dataclass(frozen=True)

@@ -107,7 +107,7 @@ class CustomData(DatasetConfig, ABC):
     """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
-    be stored in order. It is the default if the examples are overlapping windows, and `random` is otherwise."""
+    be stored in order. It is the default for overlapping windows, and for a frame whose rows follow its timestamps."""
     gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
     """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
     length of their overlap, or 0."""
@@ -188,7 +188,7 @@ def _leave_out_revealing_columns(examples: DatasetArrays, label: str | None) -> 
     if x.shape[1:] != (len(examples.feature_names),) or x.dtype.kind != "f":
         return examples
     features = list(map(FeatureColumn, examples.feature_names, x.T))
-    reasons = {one.name: ROW_ID for one in features if is_row_id(one.name, one.values.astype(np.float64))}
+    reasons = {one.name: ROW_ID for one in features if is_row_id(one.name, one.values)}
     if y.ndim == 1 and y.dtype.kind in "fiub":
         target = LabelColumn("", y.astype(np.float64))
         reasons |= find_label_columns(target, [label or ""], features, ())
@@ -350,6 +350,7 @@ def _partition_examples(
         time_gap=gap if split_by == "time" else None,
         is_series=is_series,
         columns=examples.feature_names,
+        sorted_by=examples.sorted_by,
     )
     if test_mask is not None:
         return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.

@@ -35,7 +35,7 @@ def load_split_data(scenario: Scenario) -> ClientData:
         if isinstance(config, Table):
             config = _follow_timestamps(scenario, config)
         data = _load(scenario, config)
-        if keys := _separate_windows(scenario, config, data):
+        if keys := _separate_examples(scenario, config, data):
             changed: Any = config
             data = _load(scenario, replace(changed, **keys))
         return data
@@ -81,17 +81,21 @@ def _follow_timestamps(scenario: Scenario, config: Table) -> Table:
         raise LeakError(f"data.time: the timestamps in {name!r} fall; set `data.time: {name}` to sort them; {_ACCEPT}")
     if splits_by_time(config):
         return config
-    fact = f"the rows follow the timestamps in {name!r}"
     if config.test_rows == "pooled":
         advice = f"to test on the latest of all rows, set `data.time: {name}` and `data.split_by: time`"
-        raise LeakError(f"data.split_by: {fact}; {advice}; {_ACCEPT}")
-    _require_recordings(config, fact)
-    log.warning("data.split_by: note: %s, so the latest are held out; `random` draws them instead", fact)
+        raise LeakError(f"data.split_by: the rows follow the timestamps in {name!r}; {advice}; {_ACCEPT}")
+    _announce_latest_rows(config, name)
     return replace(config, split_by="time")
 
 
-def _separate_windows(scenario: Scenario, config: DataConfig, data: ClientData) -> dict[str, Any]:
-    """Return the keys under `data` that keep overlapping examples on one side of the split, if any are missing."""
+def _announce_latest_rows(config: DataConfig, column: str) -> None:
+    fact = f"the rows follow the timestamps in {column!r}"
+    _require_recordings(config, fact)
+    log.warning("data.split_by: note: %s, so the latest are held out; `random` draws them instead", fact)
+
+
+def _separate_examples(scenario: Scenario, config: DataConfig, data: ClientData) -> dict[str, Any]:
+    """Return the missing keys under `data` that split overlapping windows, or a frame's dated rows, by time."""
     if not isinstance(config, Npz | CustomData | Table) or (isinstance(config, Table) and config.window):
         return {}
     if not isinstance(data, Partitioned) or data.given_arrays is None or config.split_by == "random":
@@ -103,9 +107,16 @@ def _separate_windows(scenario: Scenario, config: DataConfig, data: ClientData) 
     if is_by_time and (not is_ours or get_builtin_data_option(config, "gap") is not None):
         return {}
     overlap = find_overlap(data)
-    if not is_ours and (overlap or config.split_by == "time") and not is_loading_saved_scenario():
+    sorted_by = None if is_by_time else data.given_arrays.sorted_by
+    if not is_ours and (overlap or sorted_by or config.split_by == "time") and not is_loading_saved_scenario():
         problem = "your dataset takes `split_by` or `gap`, so fedsim cannot split its series by time"
         raise LeakError(f"data.split_by: {problem}; rename the parameter, or remove `**kwargs`; {_ACCEPT}")
+    if overlap is None and sorted_by is not None and is_ours:
+        name, rises = sorted_by
+        if not rises:
+            raise LeakError(f"data.split_by: the timestamps in {name!r} fall; sort the frame by them; {_ACCEPT}")
+        _announce_latest_rows(config, name)
+        return {"split_by": "time"}
     if overlap is None or not is_ours:
         return {}
     fact = f"the examples are windows that overlap in {overlap.window - overlap.stride} of {overlap.window} steps"

@@ -164,6 +164,9 @@ class SearchTrialScorer:
 
 def hold_out_for_search(scenario: Scenario, search: ParsedHyperparameterSearch) -> Scenario:
     """Return the scenario of the trials. They are scored on held-out training data, and never meet its test set."""
+    if scenario.client.app is not None:
+        problem = "a Flower app reads its own training data, so a search could only select on the test set"
+        raise ScenarioError(f"sweep.search: {problem}; remove this key, and list the values to try")
     keys: dict[str, Any] = dict.fromkeys(("sweep", "compare", "across"))
     # A quadratic problem has no examples to hold out.
     if scenario.validation is None and scenario.data.dataset != "quadratic":

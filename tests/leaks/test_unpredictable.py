@@ -42,14 +42,18 @@ def draw_recording(rng):
 
 # Each task returns its score, and the number of independent labels on which that rests.
 def sorted_by_id(rng, save=save_table):
-    name, step = [("id", 7), ("patient", 1), ("RecordID", 3)][rng.integers(3)]
+    name, step = [("id", 7), ("patient", 1), ("RecordID", 3), ("case_number", 2)][rng.integers(4)]
     ids = rng.integers(1000) + step * np.arange(400)
     frame = pd.DataFrame({name: ids, "noise": rng.normal(size=400), "y": np.sort(rng.integers(2, size=400))})
     return train(save(frame), rng).final["test_accuracy"], 80
 
 
+def pass_frame(frame):
+    return {"dataset": frame, "normalise": "channel"}
+
+
 def frame_sorted_by_id(rng):
-    return sorted_by_id(rng, lambda frame: {"dataset": frame, "normalise": "channel"})
+    return sorted_by_id(rng, pass_frame)
 
 
 def one_hot(rng):
@@ -59,10 +63,14 @@ def one_hot(rng):
     return train(save_table(frame), rng).final["test_accuracy"], 80
 
 
-def dated_rows(rng):
+def dated_rows(rng, save=save_table):
     readings, y = draw_recording(rng)
     frame = pd.DataFrame(readings.round(3)).add_prefix("s").assign(y=y, date=pd.date_range("2010", periods=len(y)))
-    return train(save_table(frame), rng).final["test_accuracy"], 60
+    return train(save(frame), rng).final["test_accuracy"], 60
+
+
+def dated_frame(rng):
+    return dated_rows(rng, lambda frame: pass_frame(frame.set_index("date") if rng.integers(2) else frame))
 
 
 def windows(rng):
@@ -76,17 +84,34 @@ def personal_models(rng):
     return run.final["personal_accuracy_mean"], 64
 
 
+def compared_personal_models(rng):
+    scenario = MEMORIZING | {"data": save_arrays(*draw_noise(rng)) | {"clients": 2}, "evaluate": {"clients": "all"}}
+    entries = [{"name": "alone", "personal": {"method": "local"}}]
+    return fedsim.compare(scenario, entries, 1, parallel=1).table.personal_accuracy_mean.max(), 64
+
+
 def warm_start(rng):
     data = save_arrays(*draw_noise(rng))
     source = train(data, rng)
     return train(data, rng, rounds=1, client__lr=0.01, model__init=str(source.folder)).final["test_accuracy"], 80
 
 
-TASKS = [sorted_by_id, frame_sorted_by_id, one_hot, dated_rows, windows, personal_models, warm_start]
+TASKS = [
+    sorted_by_id,
+    frame_sorted_by_id,
+    one_hot,
+    dated_rows,
+    windows,
+    personal_models,
+    warm_start,
+    dated_frame,
+    compared_personal_models,
+]
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(1, 5))])
 @pytest.mark.parametrize("task", TASKS)
+@pytest.mark.usefixtures("quick_studies")
 def test_no_score_is_above_chance(task, seed):
     accuracy, count = task(np.random.default_rng([seed, TASKS.index(task)]))
     assert accuracy < 0.5 + 3.5 * np.sqrt(0.25 / count)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 
 if TYPE_CHECKING:
@@ -85,6 +85,8 @@ def _select_features(
 ) -> list[str]:
     from pandas.api.types import is_string_dtype
 
+    from fedsim.data.reading.table_codes import find_likely_codes
+
     others = [name for name in frame.columns if name not in (columns.label, columns.client)]
     others = [name for name in others if not name.startswith(UNNAMED_COLUMN_PREFIX)]
     names = list(columns.features or (name for name in others if is_numeric_column(frame[name])))
@@ -111,6 +113,11 @@ def _select_features(
         _reject_missing_values(frame[name], source, describe_row, key)
         if find_columns_imprecise_in_float32(frame[name].to_numpy(np.float64)) and not is_loading_saved_scenario():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {PRECISION_LOSS_MESSAGE}")
+        if columns.features is None:
+            for code in find_likely_codes(frame[name].to_numpy(np.float64)):
+                problem = f"{code:.15g} recurs far outside all other values of the column {name!r} of {source}"
+                advice = "if it marks a missing reading, fill it; otherwise list the columns in `features`"
+                refuse_new_run(f"data.features: {problem}; {advice}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
         _warn_once(source, dropped)
     return names

@@ -12,6 +12,7 @@ import numpy.typing as npt
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
+from fedsim.data.reading.similar_labels import group_similar_names
 from fedsim.plugins.dataset_cache import (
     CachedExamples,
     drop_cached_examples,
@@ -63,6 +64,7 @@ class DatasetArrays:
     has_client_ids : whether the examples come with client IDs.
     feature_names : the names of the features, if they are columns of a table.
     class_names : the class names, if the labels were text.
+    sorted_by : a frame's column of timestamps that its rows follow, and whether they rise.
     """
 
     arrays: Mapping[str, Array]
@@ -70,6 +72,7 @@ class DatasetArrays:
     has_client_ids: bool = False
     feature_names: tuple[str, ...] = ()
     class_names: Array | None = None
+    sorted_by: tuple[str, bool] | None = None
 
 
 def convert_custom_dataset_to_arrays(data: Any, columns: ColumnNames, client_column: str = "client") -> DatasetArrays:
@@ -290,6 +293,9 @@ def _concatenate_client_datasets(data: Sequence[Any], columns: ColumnNames) -> D
     }
     is_regression = any(entry.is_regression for entry in datasets)
     combined = DatasetArrays(arrays, is_regression, has_client_ids=True, feature_names=datasets[0].feature_names)
+    # One client whose rows run backward rules out a split by time.
+    orders = (entry.sorted_by for entry in datasets if entry.sorted_by is not None)
+    combined = replace(combined, sorted_by=min(orders, key=lambda order: order[1], default=None))
     return combined if tests is None else _append_client_test_sets(combined, tests)
 
 
@@ -339,12 +345,16 @@ def _add_target_column(x: Any, y: Any) -> Any:
 
 
 def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
+    from fedsim.data.reading.table_times import find_time_column_of_frame
+
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
     columns = resolve_column_names(columns, list(data.columns), "a frame")
     arrays, numbers, names = convert_dataframe_to_arrays(
         data, columns, "the frame", lambda row: f"row {row}", "dataset"
     )
-    return DatasetArrays(arrays, numbers, has_client_ids=columns.client is not None, feature_names=names)
+    sorted_by = find_time_column_of_frame(data, columns, set(names), arrays.get(CLIENT_ID_ARRAY))
+    has_ids = columns.client is not None
+    return DatasetArrays(arrays, numbers, has_client_ids=has_ids, feature_names=names, sorted_by=sorted_by)
 
 
 def resolve_column_names(columns: ColumnNames, available: Sequence[Any], what: str) -> ColumnNames:
@@ -483,6 +493,11 @@ def _encode_text_labels(examples: DatasetArrays) -> DatasetArrays:
             "use the same kind of labels in both"
         )
     values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
+    for group in group_similar_names(values.tolist()):
+        is_trained = np.isin(group, parts.get("y", values).astype(str))
+        if not is_trained.all() and not is_loading_saved_scenario():
+            problem = f"the labels {group[0]!r} and {group[1]!r} may be one class, but only one occurs in training"
+            raise InvalidPluginError(f"{problem}; spell them alike, or number the classes yourself")
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
     return replace(examples, arrays={**examples.arrays, **coded}, class_names=values)
 

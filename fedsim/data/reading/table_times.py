@@ -6,24 +6,32 @@ The parser is imported on demand, because a small table without times loads fast
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import reduce
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.data.reading.table_file import TableColumn, TableFile
+from fedsim.data.reading.table_file import TableColumn, TableFile, open_frame
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.numbers import Vector
 from fedsim.tabular.text_column import Ints
 from fedsim.tabular.time_parts import join_time_columns
 
 if TYPE_CHECKING:
+    import pandas as pd
+
+    from fedsim.data.reading.dataframes import ColumnNames
     from fedsim.tabular.times import Times
 
-_TIME_NAME = re.compile(r"(?i)(^|[\s_.-])(timestamp|datetime|date|time|ts)($|[\s_.(-])")
+_TIME_NAME = re.compile(
+    r"(?i:(^|[\s_.-])(timestamp|datetime|date|time|ts|unix|unixtime)($|[\s_.(-]))|[a-z](Time|Timestamp|Date|At|_at)$|^t$"
+)
 _TIME_TEXT = re.compile(r"\d+[-/. ]\w+[-/. ]\d|\d\d?:\d\d|\d{4}[-/]\d\d?\b|[A-Za-z]+ \d\d?, \d")
+_DATE_PARTS = "year", "month", "day", "hour", "minute", "second"
 _FORMAT_KEY = "data.time_format"
 _KEEP_ORDER = "replace `data.time` with `data.split_by: time` if the earliest row comes first"
 _MAX_SHARE_OF_FALLS = 0.35
@@ -67,6 +75,22 @@ def looks_like_times(column: TableColumn) -> bool:
     return bool(_TIME_TEXT.match(column.cells.take([int(column.is_text.argmax())])[0].strip()))
 
 
+def find_time_column_of_frame(
+    frame: pd.DataFrame, columns: ColumnNames, numbers: set[str], clients: Ints | None
+) -> tuple[str, bool] | None:
+    """Search a frame's columns and its index as `find_time_column` searches a file."""
+    import pandas as pd
+
+    head = frame.head(_SAMPLE_ROWS)
+    if isinstance(head.index, pd.DatetimeIndex | pd.PeriodIndex):
+        head = head.assign(**{str(head.index.name or "index"): head.index})
+    candidates = [index for index, name in enumerate(head.columns) if name not in (columns.label, columns.client)]
+    if len(head) == 0:
+        return None
+    owners = None if clients is None else np.unique(clients[: len(head)], return_inverse=True)[1]
+    return find_time_column(open_frame(head, (), Path("the frame")), candidates, numbers, owners)
+
+
 def find_time_column(
     file: TableFile, candidates: Sequence[int], numbers: set[str], clients: Vector | Ints | None
 ) -> tuple[str, bool] | None:
@@ -77,6 +101,19 @@ def find_time_column(
     count = min(file.num_rows, _SAMPLE_ROWS)
     owners = np.zeros(count) if clients is None else clients[:count]
     order = np.argsort(owners, kind="stable")
+    for name, times in _list_possible_times(file, candidates, numbers, count):
+        steps = np.diff(np.where(np.isinf(times), np.nan, times)[order])[np.diff(owners[order]) == 0]
+        rises = int((steps > 0).sum())
+        falls = int((steps < 0).sum())
+        # Recordings that follow each other set the time back now and then.
+        if max(rises, falls) >= 10 * max(1, min(rises, falls)):
+            return name, rises > falls
+    return None
+
+
+def _list_possible_times(
+    file: TableFile, candidates: Sequence[int], numbers: set[str], count: int
+) -> Iterator[tuple[str, Vector]]:
     named = [index for index in candidates if _TIME_NAME.search(file.names[index])]
     others = [index for index in candidates if file.names[index] not in numbers]
     for index in dict.fromkeys([*named, *others[:_SAMPLE_COLUMNS]]):
@@ -88,11 +125,11 @@ def find_time_column(
                 from fedsim.tabular.times import list_readings
 
                 readings = list_readings(column.cells.head(count).to_arrow())
-            for times in readings:
-                steps = np.diff(np.where(np.isinf(times), np.nan, times)[order])[np.diff(owners[order]) == 0]
-                rises = int((steps > 0).sum())
-                falls = int((steps < 0).sum())
-                # Recordings that follow each other set the time back now and then.
-                if max(rises, falls) >= 10 * max(1, min(rises, falls)):
-                    return column.name, rises > falls
-    return None
+            yield from ((column.name, times) for times in readings)
+    by_name = {file.names[index].lower(): index for index in candidates}
+    if by_name.keys() >= {*_DATE_PARTS[:3]}:
+        with suppress(ReadError):
+            parts = [file.column(by_name[name]) for name in _DATE_PARTS if name in by_name]
+            # Only the order counts, and every part but the year is below 100.
+            times = reduce(lambda earlier, part: 100 * earlier + part, (part.values[:count] for part in parts))
+            yield f"[{', '.join(part.name for part in parts)}]", times

@@ -90,7 +90,8 @@ def reject_scores_on_training_examples(scenario: Scenario, data: ClientData) -> 
 
 
 def _takes_test_per_client(scenario: Scenario, data: ClientData) -> bool:
-    if not isinstance(data, Partitioned) or read_data_traits(scenario.data).test_per_client is not None:
+    is_unset = hasattr(scenario.data, "test_per_client") and read_data_traits(scenario.data).test_per_client is None
+    if not isinstance(data, Partitioned) or not is_unset:
         return False
     # fedsim does not split the `ClientData` of a custom dataset.
     return data.given_arrays is not None or not isinstance(scenario.data, CustomData)

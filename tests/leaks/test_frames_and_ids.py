@@ -1,0 +1,77 @@
+"""A frame gets the same protection as a file, and a row ID is found in its usual forms."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedsim.core import ScenarioError
+from fedsim.scenario import from_dict
+
+RNG = np.random.default_rng(0)
+ROWS = pd.DataFrame({"a": RNG.normal(size=200), "y": RNG.integers(2, size=200)})
+DATES = pd.date_range("2020", periods=200)
+
+
+def load(dataset, **keys):
+    return from_dict({"name": "s", "rounds": 1, "model": "linear", "data": {"dataset": dataset, **keys}}).load_data()
+
+
+DATED = {
+    "dates": ROWS.assign(day=DATES),
+    "texts": ROWS.assign(day=DATES.strftime("%d/%m/%Y")),
+    "numbers": ROWS.assign(timestamp=np.arange(200) / 10),
+    "unix": ROWS.assign(created_at=1.6e9 + 86400 * np.arange(200)),
+    "parts": ROWS.assign(Year=DATES.year, Month=DATES.month, Day=DATES.day),
+    "index": ROWS.set_index(DATES),
+    "periods": ROWS.set_index(DATES.to_period()),
+}
+
+
+@pytest.mark.parametrize("frame", DATED.values(), ids=DATED)
+def test_a_dated_frame_is_tested_on_its_latest_rows(frame, caplog):
+    assert load(frame, clients=2, split_by="random").time_split is None
+    assert "note" not in caplog.text
+    for data in load(frame, clients=2), load((frame.drop(columns="y"), frame.y), clients=2):
+        assert data.test.x[:, 0] == pytest.approx(ROWS.a[160:])
+    assert load(frame.sample(frac=1, random_state=0), clients=2).time_split is None
+    with pytest.raises(ScenarioError, match="split_by"):
+        load(frame[::-1], clients=2)
+
+
+def test_each_client_of_a_dated_frame_is_tested_on_its_latest_rows():
+    frame = ROWS.assign(day=np.tile(DATES[:100], 2), site=np.repeat(["b", "a"], 100))
+    for data in load(frame, client="site"), load([frame[100:], frame[:100]]):
+        assert sorted(data.test.x[:, 0]) == pytest.approx(sorted([*ROWS.a[80:100], *ROWS.a[180:]]))
+
+
+def test_a_code_for_missing_readings_is_refused():
+    frame = ROWS.assign(a=np.where(np.arange(200) % 20, ROWS.a, -9999))
+    with pytest.raises(ScenarioError, match="-9999"):
+        load(frame, clients=2)
+    assert load(frame, clients=2, features=["a"]).x.min() == -9999
+
+
+def test_a_test_label_in_another_spelling_is_refused():
+    frame = ROWS.assign(y=np.where(ROWS.y, ">50K", "<=50K"))
+    with pytest.raises(ScenarioError, match=r"50K\."):
+        load((frame, frame.assign(y=frame.y + ".")), clients=2)
+
+
+@pytest.mark.parametrize(
+    ("name", "ids"),
+    [
+        ("id", 100_000_000 + np.arange(200)),
+        ("userid", 3 * np.arange(200)),
+        ("ID_patient", 3 * np.arange(200)),
+        ("Sample Number", 3 * np.arange(200)),
+    ],
+)
+def test_row_ids(name, ids):
+    frame = ROWS.assign(**{name: ids, "amount_paid": 3 * np.arange(200)})
+    frame.to_csv("t.csv", index=False)
+    assert load(frame, clients=2).input_shape == load("table", path="t.csv", label="y", clients=2).input_shape == (2,)
+
+
+def test_a_row_id_with_a_gap():
+    ROWS.assign(id=[np.nan, *range(199)]).to_csv("t.csv", index=False)
+    assert load("table", path="t.csv", label="y", clients=2, missing="impute").input_shape == (1,)
