@@ -36,7 +36,11 @@ def check_out(commit: str, tree: Path, *, builds_library: bool = True) -> str:
     info.mkdir()
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: {project['version']}\n")
     if builds_library and (build := tree / "clients/kernels/native/build.py").exists():
-        subprocess.run([sys.executable, "-P", build], check=True)
+        # A library's name has the hash of its sources, so today's serves a release with the same C code.
+        for library in (HERE.parents[1] / "clients/kernels/native").glob("*.so"):
+            shutil.copy(library, build.parent)
+        options = ["--if-stale"] if "--if-stale" in build.read_text() else []
+        subprocess.run([sys.executable, "-P", build, *options], check=True)
     return str(project["version"])
 
 

@@ -1,6 +1,6 @@
 """A method's former default, written as a key, is the stored experiment, and today's default is another one.
 
-`test_stored_runs` resumes these runs to the bits of their release.
+`test_last_release` resumes such runs to the bits of their release.
 """
 
 import json

@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 import tomllib
+from contextlib import nullcontext
 from hashlib import sha256
 from pathlib import Path
 
@@ -20,12 +21,12 @@ from fedsim.core.state_serialization import OUTLINE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.migrations import steps
-from fedsim.run_folder.migrations.releases import RELEASES, THIS_RELEASE
+from fedsim.run_folder.migrations.releases import FORMATS, RELEASES, THIS_RELEASE
 from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.scenario import load
 from fedsim.study.inspection.verify import verify
 from tests.compat.test_stored_runs import VERSIONS, read_files
-from tests.compat.write_files import MORE_ROUNDS, ROUNDS, TOY
+from tests.compat.write_files import BASE, MORE_ROUNDS, ROUNDS, TOY
 from tests.engine.matrix import full_except
 from tests.fork_servers import call_in_process
 
@@ -220,6 +221,35 @@ def test_a_buffered_server_with_other_jobs_is_refused(unpack):
     summary.write_text(json.dumps(json.loads(summary.read_text()) | {"schedule_hash": "of other message sizes"}))
     with pytest.raises(ScenarioError, match=r"jobs.*fedsim 0\.12"):
         fedsim.resume("runs/buffered", rounds=MORE_ROUNDS)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_run_whose_log_now_gives_other_cohorts_is_refused(is_killed, unpack):
+    unpack("0.10")
+    for name in ("minutes", "ready", "recent") if is_killed else ():
+        Path("runs", name, "summary.json").unlink()
+    before = read_files("runs/minutes")
+    for command in (fedsim.resume, fedsim.branch):
+        with pytest.raises(ScenarioError, match=r"participation.*fedsim 0\.12"):
+            command("runs/minutes", rounds=MORE_ROUNDS)
+    assert read_files("runs/minutes") == before
+    for name in ("ready", "recent"):
+        assert fedsim.resume(f"runs/{name}", rounds=MORE_ROUNDS).status == "completed"
+
+
+@pytest.mark.parametrize(
+    ("release", "steps", "is_refused"),
+    [("0.5", 60, True), ("0.6", 60, False), pytest.param("0.5", 2, False, marks=pytest.mark.full)],
+)
+def test_a_run_that_planned_less_noise_than_today_is_refused(release, steps, is_refused, tmp_path):
+    """At this delta, `pld` is exact for 100 steps. Beyond them, release 0.5 still planned with it."""
+    privacy = {"kind": "dp_sgd", "clip": 1, "noise": "auto", "budget": 2, "delta": 1e-10, "accountant": "pld"}
+    scenario = BASE | {"name": "private", "rounds": 2, "participation": {"kind": "full"}, "privacy": privacy}
+    folder = fedsim.run(scenario, data__clients=2, client__local_steps=steps, out=tmp_path / "run").folder
+    record = json.loads((folder / ".run.json").read_text())
+    (folder / ".run.json").write_text(json.dumps(record | {"first_format": FORMATS[release]}))
+    with pytest.raises(ScenarioError, match=r"noise.*fedsim 0\.12") if is_refused else nullcontext():
+        assert fedsim.resume(folder, rounds=3).summary["privacy"]["epsilon"] <= 2
 
 
 def test_a_run_with_an_absolute_input_path_can_be_moved_twice(unpack, monkeypatch):

@@ -15,7 +15,6 @@ import fedsim
 from fedsim.analysis.frames import read_rounds_csv
 from fedsim.cli import main
 from fedsim.clients import mkl
-from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from fedsim.core import ScenarioError
 from fedsim.metrics import METRICS
 from fedsim.metrics.spool import UndeliveredEventFile
@@ -24,8 +23,7 @@ from fedsim.store.database import Store
 from tests.compat import predictions
 from tests.compat.freeze import RELEASES, list_releases
 from tests.compat.lasting_worker import get_lasting_worker
-from tests.compat.write_files import MORE_ROUNDS, ROUNDS, RUNS, TOKEN, fingerprint
-from tests.fork_servers import call_in_process
+from tests.compat.write_files import MORE_ROUNDS, RUNS, TOKEN
 from tests.service.conftest import AccessRules, listening
 
 pytestmark = pytest.mark.slow
@@ -38,26 +36,23 @@ EXACT = ("exact", "schedule", "plugin", "stop", "slower")
 REFUSED = {
     "numbered-classes": ("0.3", "classes"),
     "filled-windows": ("0.8", "scales"),
+    "invited-groups": ("0.7", "cohorts"),  # Groups invited too few clients.
+    "dated-log": ("0.9", "cohorts"),  # Copies of a device were shifted by days instead of weeks.
+    "dated-gossip": ("0.9", "cohorts"),
+    "minutes": ("0.10", "cohorts"),  # The unit of the log's durations was missed.
     "held-out-scaling": ("0.11", "scales"),
     "held-out-users": ("0.11", "scales"),
     "unknown-labels": ("0.11", "clients"),
 }
-"""The runs whose data read differently today, with the last release that is affected and what has changed."""
+"""The runs whose inputs read differently today, with the last release that is affected and what has changed."""
 
 CORRECTED = {
     "fednova": "0.2",  # It ignored momentum.
     "invited": "0.7",  # The lower ID won a tie.
-    "invited-groups": "0.7",  # Groups invited too few clients.
-    "dated-log": "0.9",  # Copies of a device were shifted by days instead of weeks.
-    "dated-gossip": "0.9",  # The same log, and peers did not stay for their messages.
-    "minutes": "0.10",  # The unit of the log's durations was missed.
     "own-transformer": "0.10",  # Dropout drew other masks.
     "log-probabilities": "0.11",  # The local objective took them for logits.
 }
 """The runs that continue to another model than their release's, with the last release that is affected."""
-
-ROUNDED = set()
-"""The runs of the latest release whose kernel has changed since, so that they round differently."""
 
 
 @cache
@@ -226,48 +221,25 @@ def check_continuation(release, folder, original):
     assert found["round_s"].tolist()[:kept] == before["round_s"].tolist()[:kept]
     longer = {"runs": original / "expected", "branches": original / "longer-branches"}.get(str(folder.parent))
     if longer is not None and not is_affected(release, CORRECTED.get(folder.name)):
-        compare_with_release(release, folder, longer / folder.name)
+        # Another processor wrote these files. `test_last_release` compares the bits of all runs on this one.
+        compare_with_release(release, folder, longer / folder.name, 0.0 if folder.name in EXACT else 1e-4)
 
 
-def compare_with_release(release, folder, longer):
+def compare_with_release(release, folder, longer, tolerance):
     """Compare a resumed run with the longer one that its release trained."""
-    is_latest = release == VERSIONS[-1]
-    is_bitwise = folder.name in EXACT or (is_latest and folder.name not in ROUNDED and is_its_machine())
-    tolerance = 0.0 if is_bitwise else 1e-4
     with np.load(longer / "params.npz") as expected, np.load(folder / "params.npz") as found:
         for key in expected:
             np.testing.assert_allclose(found[key], expected[key], tolerance, tolerance, err_msg=key)
-    if is_latest:
+    if release == VERSIONS[-1]:
         expected, found = read_rounds_csv(longer), read_rounds_csv(folder)
-        section = fedsim.open_run(folder).summary.get(VARIANCE, {})
-        if VARIANCE in expected and (VARIANCE not in found or found[VARIANCE].iloc[ROUNDS:].isna().all()):
+        summary = fedsim.open_run(folder).summary
+        kept = summary["trained_by"][-1]["first_round"] - 1
+        if VARIANCE in expected and (VARIANCE not in found or found[VARIANCE].iloc[kept:].isna().all()):
             # The stored guesses keep their mark, and no new one follows.
-            assert expected[VARIANCE].iloc[ROUNDS:].isna().all() or "unreliable" in section
-            expected.loc[ROUNDS:, VARIANCE] = np.nan
+            assert expected[VARIANCE].iloc[kept:].isna().all() or "unreliable" in summary[VARIANCE]
+            expected.loc[kept:, VARIANCE] = np.nan
             # The hosts no longer send the sums for the estimate.
             expected = expected.drop(columns="wire_bytes", errors="ignore")
             found = found.reindex(columns=expected.columns)
         for column in (column for column in expected.columns[1:] if METRICS[column].reproducible):
             np.testing.assert_allclose(found[column], expected[column], tolerance, tolerance, err_msg=column)
-
-
-def write_fingerprint(branch, file):
-    mkl.fix_branch(branch)
-    file.write_text(fingerprint())
-    return 0
-
-
-@cache
-def is_its_machine():
-    """Return whether this machine rounds as the one that wrote the latest release. fedsim has no say in this."""
-    with TemporaryDirectory() as name:
-        members = "project/machine.json", "project/runs/exact/summary.json"
-        subprocess.run(["tar", "-xf", RELEASES / VERSIONS[-1] / "stored.tar.xz", *members], cwd=name, check=True)
-        expected, summary = (json.loads(Path(name, member).read_bytes()) for member in members)
-        stored, here = summary["machine"], set_reproducible_numerics()
-        assert call_in_process(write_fingerprint, stored["mkl_cbwr"], Path(name, "fingerprint")) == 0
-        has_same_sums = Path(name, "fingerprint").read_text() == expected["fingerprint"]
-    is_same = all(stored[key] == here.get(key) for key in ("torch", "processor", "cpu_capability", "mkl_cbwr"))
-    assert has_same_sums or not (is_same and summary["versions"]["numpy"] == np.__version__)
-    # Processors of one name may differ in their vectors, and the fingerprint's few operations need not show that.
-    return has_same_sums and stored["cpu_capability"] == here["cpu_capability"]

@@ -6,9 +6,7 @@ under the first release that supports it.
 
 from __future__ import annotations
 
-import json
 import os
-import platform
 import shutil
 import signal
 import subprocess
@@ -16,7 +14,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -452,21 +449,6 @@ SYNCED = ("runs/trace", "runs/windows", "branches", "finished/tuned")
 TOKEN = "the-token-of-the-stored-service"
 
 
-def fingerprint() -> str:
-    """Return a hash of the arithmetic of this machine. Results are bitwise comparable only where it is equal."""
-    import torch
-
-    info = Path("/proc/cpuinfo")
-    lines = info.read_text().splitlines() if info.exists() else []
-    processor = next((line for line in lines if line.startswith("model name")), platform.processor())
-    digest = sha256(f"{processor} {torch.__version__} {np.__version__}".encode())
-    values = np.random.default_rng(0).normal(size=(67, 67))
-    tensor = torch.tensor(values, dtype=torch.float32)
-    for result in (values @ values[0], np.exp(values), (tensor @ tensor[0]).numpy(), tensor.log_softmax(1).numpy()):
-        digest.update(result.tobytes())
-    return digest.hexdigest()
-
-
 def command(*words: str) -> None:
     from fedsim.cli import main
 
@@ -755,7 +737,6 @@ def write_release(release: str) -> None:
     if is_since(release, "0.9"):
         command("predict", "runs/average", "data/table.csv", "--out", "predicted.csv")
     write_spool()
-    Path("machine.json").write_text(json.dumps({"fingerprint": fingerprint()}))
 
 
 def write_added(release: str) -> None:
@@ -764,5 +745,10 @@ def write_added(release: str) -> None:
         write_run(name, scenario)
 
 
+def write_single_runs(release: str) -> None:
+    write_inputs(release)
+    write_runs(release)
+
+
 if __name__ == "__main__":
-    {"stored": write_release, "added": write_added}[sys.argv[2]](sys.argv[1])
+    {"stored": write_release, "added": write_added, "runs": write_single_runs}[sys.argv[2]](sys.argv[1])

@@ -5,30 +5,50 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.core import ScenarioError
+from fedsim.engine.branch.point import join_cohorts
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.trained.record import describe_data
+from fedsim.participation import schedule_hash
 from fedsim.participation.buffered.arrival_schedule import AsyncServerStepCursor
+from fedsim.participation.traces.nesting import find_traces
+from fedsim.run_folder.formats.rounds import read_columns
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import RunMetadata
+from fedsim.run_folder.migrations.privacy_noise import planned_less_noise
 from fedsim.run_folder.migrations.readings import list_changed_readings
 from fedsim.run_folder.migrations.releases import THIS_RELEASE, find_continuing_release
 
 _VERSIONS = "progress.server.in_flight.versions."
 
 
-def list_changes_since_release(metadata: RunMetadata, experiment: Experiment) -> list[str]:
-    """Return what this release reads differently in a run's data, such as "classes"."""
-    if not metadata.began_in_earlier_release:
-        return []
-    data = experiment.data
-    return [*dict.fromkeys(list_changed_readings(metadata.stored, describe_data(data), data.num_examples))]
-
-
 def require_same_reading(metadata: RunMetadata, experiment: Experiment) -> None:
-    """Raise ScenarioError if the run's data now read as other clients, classes or scales."""
-    if changes := list_changes_since_release(metadata, experiment):
+    """Raise ScenarioError if this release would have given the stored rounds other data, cohorts or privacy noise."""
+    if not metadata.began_in_earlier_release:
+        return
+    data = experiment.data
+    if changes := dict.fromkeys(list_changed_readings(metadata.stored, describe_data(data), data.num_examples)):
         raise refuse_to_continue(metadata, f"reads the run's data with other {' and '.join(changes)}")
+    ledger = experiment.privacy_ledger
+    if ledger is not None and planned_less_noise(metadata.stored, experiment.scenario.privacy, ledger.mechanisms.rates):
+        raise refuse_to_continue(metadata, "plans other noise than the stored rounds had, and would understate epsilon")
+    if experiment.scenario.buffered_server is None and not _has_same_cohorts(metadata.stored.folder, experiment):
+        raise refuse_to_continue(metadata, "reads `participation` as other cohorts than the stored rounds had")
+
+
+def _has_same_cohorts(folder: Path, experiment: Experiment) -> bool:
+    # Under `pace: ready`, the cohorts follow from the training.
+    if any(one.trace.timetable is not None for one in find_traces(experiment.process)):
+        return True
+    process = join_cohorts(experiment.branch, experiment.process)
+    last = experiment.scenario.rounds
+    summary = read_summary(folder)
+    if summary.get("schedule_hash") and summary["rounds"] <= last:
+        return schedule_hash(process, summary["rounds"]) == summary["schedule_hash"]
+    # A killed run has no summary, but the sizes of its cohorts. An adaptive selector chooses from the process's.
+    invited, available = read_columns(folder, "num_invited", "num_available")
+    rounds = (round for round in invited if round <= last)
+    return all(len(process.cohort(round)) in (invited[round], available.get(round)) for round in rounds)
 
 
 def require_same_jobs(metadata: RunMetadata, experiment: Experiment, saved: VerifiedCheckpoint | None) -> None:
