@@ -135,7 +135,8 @@ def test_rounds_to_a_target_give_a_speedup_only_if_all_seeds_reach_it(study):
     assert frame.loc[PROX, ("0.1", "rounds_to_target", "mean")] == 3
     assert frame.loc[PROX, ("0.1", "rounds_to_target", "speedup")] == pytest.approx((4 + 3 + 3) / 9)
     row = next(line for line in fedsim.table(study, target=0.85, format="markdown").splitlines() if "SCAFFOLD" in line)
-    assert row == r"| SCAFFOLD | \>4.0 (0/3 reached) | \>4.0 (2/3 reached) |"
+    rounds = r"\>4.0 (0/3 reached) | \>4.0 (2/3 reached)"
+    assert row == f"| SCAFFOLD | {rounds} | {rounds.replace('4.0', '6.00')} |"
 
 
 def test_missing_and_diverged_runs_are_shown_and_never_best(study):

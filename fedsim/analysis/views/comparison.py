@@ -30,6 +30,7 @@ from fedsim.analysis.results.paired_statistics import (
 )
 from fedsim.analysis.results.references import describe_gaps, find_worst_tenth
 from fedsim.analysis.results.run_set import note_training_examples
+from fedsim.analysis.results.target import OWN_LEVEL
 from fedsim.analysis.results.x_axis import UPDATES_AXIS
 from fedsim.analysis.views.budgets import add_time_and_update_count_plots, list_budget_tables, plot_against_bytes_sent
 from fedsim.analysis.views.cells import CellText, format_difference_with_interval
@@ -187,7 +188,7 @@ def list_measured_tables(comparison: ComparisonStatistics, *, decides: bool = Fa
     if (target := comparison.target) is not None:
         yield ROUNDS_TO_TARGET, _build_rounds_to_target_table(comparison, decides=decides)
     metric = comparison._budget_metric
-    level = target.value if target is not None and target.metric == metric else None
+    level = target.level if target is not None and target.metric == metric else None
     yield from ((metric, table) for table in list_budget_tables(comparison._results, metric, level, decides=decides))
 
 
@@ -272,8 +273,8 @@ def _build_rounds_to_target_table(comparison: ComparisonStatistics, *, decides: 
     censored = any(run.censored for run in all_runs)
     resolution = max((run.evaluation_interval for run in all_runs), default=1)
     remarks += f"; known to within {resolution} rounds" if resolution > 1 else ""
-    name = catalog.get_title(target.metric)
-    title = f"rounds until {name} is {sign} {target.value:.10g}{remarks}{note if censored else ''}"
+    goal = target.describe(f"{catalog.get_title(target.metric)} is", sign)
+    title = f"rounds until {goal}{remarks}{note if censored else ''}"
     return Table(title, header, tuple(rows))
 
 
@@ -307,10 +308,12 @@ def build_paper_table(comparison: ComparisonStatistics) -> Table:
         notes.append(f"By {main.title}, with {INTERVALS}: {verdict}")
         notes += describe_gaps({"": results}, main.metric)
     if (target := comparison.target) is not None:
-        heading = f"rounds to {results.get_title(target.metric)} {target.value:.10g} ↓"
+        heading = f"rounds to {target.describe(results.get_title(target.metric))} ↓"
         columns.append((ROUNDS_TO_TARGET, heading, [*_format_rounds_to_target(comparison)]))
         if target.chosen:
             notes.append(_CHOSEN_TARGET)
+        elif target.is_within:
+            notes.append(OWN_LEVEL)
     # For a reader, the sampling variance stays beside the bias.
     _, header, body = zip(*sorted(columns, key=lambda column: comparison._comes_last(column[0]) == 1), strict=True)
     title = f"{comparison.name}: mean ± half the {CONFIDENCE_LEVEL:.0%} confidence interval"
@@ -376,7 +379,7 @@ def build_comparison_panels(comparison: ComparisonStatistics, band: str = "ci") 
     for metric in (
         measures[name].metric for name in dict.fromkeys((*scores, *variances, "probe_variance")) if name in measures
     ):
-        level = target.value if target is not None and target.metric == metric else None
+        level = target.level if target is not None and target.metric == metric else None
         plots.append(replace(plot_metric(results, metric, comparison.curves(metric, band=band)), target=level))
     main = next((measures[name] for name in scores if name in measures), None)
     if main is not None:
