@@ -281,12 +281,12 @@ def test_the_picture_has_no_heading_and_names_a_curves_metric_once(monkeypatch):
     assert "toy" not in [text.get_text() for text in figures[-1].texts]
 
 
-def test_an_unreliable_variance_gets_one_line():
+def test_a_missing_variance_gets_one_line():
     keys = {"participation": {"kind": "markov", "probabilities": 0.9}}
     result = fedsim.compare(BASE | keys, ["fedavg", "fedvarp", "fedstale"], seeds=2, parallel=1)
     _, header, *rest = str(result).splitlines()
-    assert "unreliable" in header
-    assert sum("variance" in line.lower() for line in rest) == 1
+    assert "unreliable" not in header
+    assert sum("variance" in line.lower() and "probe" in line for line in rest) == 1
 
 
 def test_unreliable_values_decide_nothing():

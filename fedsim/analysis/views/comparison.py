@@ -93,16 +93,17 @@ def build_answer(comparison: ComparisonStatistics, width: int | None = None) -> 
     if columns.keys() & {"variance", _UNRELIABLE_VARIANCE}:
         definitions.append(describe_variance(results))
     missing = (str(run.get_summary_section(SAMPLING_VARIANCE).get("missing")) for run in results.runs.runs)
+    on_probe = []
     if not results.runs.list_update_error() and any(PROBE_MEASURES in reason for reason in missing):
-        major.append(f"Where no variance can be estimated, {PROBE_MEASURES}.")
+        on_probe.append(f"Where no variance can be estimated, {PROBE_MEASURES}.")
     if width and _UNRELIABLE_VARIANCE in columns:
         notes = fit_notes(major, [*definitions[:-1], *minor], width, NOTE_LINES - 1)
         notes.append("The variance is unreliable for these runs, so it ranks no method; the report says why.")
     elif width:
-        notes = fit_notes(major, [*definitions, *minor], width)
+        notes = fit_notes(major, [*definitions, *minor], width, NOTE_LINES - len(on_probe)) + on_probe
     else:
         on_variance = list_caveats({"": results}, SAMPLING_VARIANCE, *results.runs.list_update_error())
-        notes = [*dict.fromkeys([*major, *definitions, *minor, *on_variance])]
+        notes = [*dict.fromkeys([*major, *on_probe, *definitions, *minor, *on_variance])]
     notes[:0] = describe_gaps({"": results}, main.metric)
     if paired.decisions:
         notes.insert(0, state_verdict(paired, results.titles, results.define(main.metric), with_intervals=False))
