@@ -12,6 +12,7 @@ from jsonschema import Draft7Validator
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.scenario import (
     dump,
     expand_sweep,
@@ -213,7 +214,7 @@ def test_path_that_exists_as_written_is_kept(monkeypatch):
 def test_stored_scenario_is_not_expanded(monkeypatch):
     monkeypatch.setenv("SCRATCH", "big")
     mapping = BASE | {"checkpoint": {"every": 1, "path": "${SCRATCH}/saved"}}
-    write("run/.run.json", {})
+    write("run/.run.json", {"format": RUN_FORMAT.version, "first_format": RUN_FORMAT.version})
     with loading_saved_scenario():
         resumed = from_dict(mapping)
     copy = load(write("run/scenario.yaml", mapping))

@@ -143,7 +143,7 @@ def test_every_value_arrives_or_is_reported(command, count, tmp_path):
         ({}, ["seed=1", "seed=22"], "seed", "22"),
         ({}, ["probe.every=1", "probe=null"], "probe.every", "null"),
         ({"strategy": {"normalize": "population"}}, ["strategy.name=fedvarp"], "strategy.normalise", "fedvarp"),
-        ({"strategy": {"weights": "examples"}, "compare": ["fedavg"]}, [], "strategy.weights", "entry"),
+        ({"strategy": {"weights": "examples"}, "compare": [{"name": "fedavg"}]}, [], "strategy.weights", "entry"),
         ({"compare": ["centralized"]}, ["client.proximal_mu=0.1"], "client.proximal_mu", "centralized"),
         ({"tune": {"grid": {"client.lr": [0.7]}}}, ["client.lr=0.2"], "client.lr", "0.7"),
         ({"sweep": {"search": "tpe", "client.lr": {"low": 1, "high": 2}}}, ["client.lr=0.2"], "client.lr", "sweep"),
@@ -197,8 +197,9 @@ def test_another_dataset_keeps_the_partition_if_it_can(tmp_path):
 @pytest.mark.parametrize("section", [{"tune": {"budget": 8}}, {"seeds": 3}, {"across": {"rounds": [1]}}])
 def test_other_commands_say_that_they_ignore_a_comparison(section):
     scenario = from_dict(BASE | section)
-    for warnings in (find_warnings(scenario, single_run=True), find_lost_values(scenario, "sweep")):
-        assert [warning.key for warning in warnings] == [*section]
+    assert [warning.key for warning in find_lost_values(scenario, "sweep")] == [*section]
+    # Nobody expects one run to use the seeds of a study.
+    assert {warning.key for warning in find_warnings(scenario, single_run=True)} == {*section} - {"seeds"}
 
 
 @pytest.mark.parametrize(("section", "command"), [("across", "compare"), ("sweep", "sweep")])

@@ -54,7 +54,7 @@ def test_a_caveat_names_only_what_sets_it_apart():
 
 @pytest.mark.parametrize(("section", "is_ranked"), [({"assumes": ""}, True), ({"unreliable": "correlated"}, False)])
 def test_an_unreliable_variance_is_marked_and_not_ranked(section, is_ranked):
-    comparison = compare("sampling_variance", {"sampling_variance": section}, a=GOOD, b=(0.1, 0.11, 0.12))
+    comparison = compare("sampling_variance", {"sampling_variance": section, "rounds": 1}, a=GOOD, b=(0.1, 0.11, 0.12))
     text = render_markdown(build_paper_table(comparison))
     assert ("**" in text) == ("correlated" not in text) == ("unreliable" not in comparison.panels[0].title) == is_ranked
 

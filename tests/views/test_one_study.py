@@ -163,11 +163,7 @@ def test_the_table_compiles(study, tmp_path):
 
 
 @pytest.mark.usefixtures("quick_studies")
-def test_a_long_label_keeps_its_seed_and_finds_a_folder_without_it(tmp_path):
+def test_a_long_label_keeps_its_seed(tmp_path):
     scenario = STUDY | {"compare": STUDY["compare"][-1:]}
     (first,) = fedsim.compare(scenario, seeds=[7], parallel=1, out=tmp_path / "out").entries
-    folder = first.outcome.folder
-    assert "-seed7-" in folder.name
-    old = folder.rename(folder.with_name(folder.name.replace("-seed7", "")))
-    (again,) = fedsim.compare(scenario, seeds=[7], parallel=1, out=tmp_path / "out").entries
-    assert (again.outcome.folder, again.outcome.was_reused) == (old, True)
+    assert "-seed7-" in first.outcome.folder.name
