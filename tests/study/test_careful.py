@@ -119,6 +119,36 @@ def test_an_adaptive_method_walks_along_the_server_rate_once_its_clients_are_sta
     assert {point[0] for _, point in runs[:3]} == {1}
 
 
+def train_adam(point, seed):
+    """Return minus the error after 30 rounds of FedAdam on a quadratic, whose clients bear a rate of 0.01."""
+    client, server, tau = point
+    curvature = np.array([200, 0.5, 2])
+    weights = np.array([10, 0.5, 1])
+    x = np.array([0.6, 4.0, 1.0])
+    first = second = 0
+    for _ in range(30):
+        update = ((1 - client * curvature) ** 2 - 1) * x
+        first = 0.9 * first + 0.1 * update
+        second = 0.99 * second + 0.01 * update**2
+        x = x + server * first / (np.sqrt(second) + tau)
+    return -float(np.linalg.norm(weights * x)) / 6.4 + 0.001 * np.sin(1e3 * server * seed)
+
+
+ADAM = Space([Axis((0.1,)), Axis((0.01,)), Axis((0.001,), "number", includes_low=False, step=10)], is_adaptive=True)
+
+
+def test_an_adaptive_method_whose_steps_do_harm_lowers_the_client_rate():
+    choice, runs = tune(AUTO, train_adam, ADAM, 60, ERROR)
+    assert train_adam(choice, 0) > -0.1
+    assert max(point[0] for _, point in runs) == 0.1
+    assert min(point[0] for _, point in runs[:8]) < 0.01
+
+
+def test_tau_is_not_lowered_for_ever_smaller_gains():
+    _, runs = tune(AUTO, lambda point, seed: hill(-3, -6)(point[:2], seed) - point[2], ADAM, 60)
+    assert min(point[2] for _, point in runs) == 1e-4
+
+
 def test_more_momentum_is_tried_with_a_longer_step():
     def score(point, seed):
         """Take 100 steps of the heavy ball on a badly scaled quadratic, whose clients bear no larger rate."""

@@ -6,7 +6,8 @@ model. Beside one, a point often scores best on a few seeds and collapses on oth
 
 1. While all trials blow up, it lowers the client's rate alone. Smaller rates only approach the untrained model, so it
    does not follow them if that model is the best so far.
-2. Under an adaptive server optimizer, it walks along the server's rate first.
+2. Under an adaptive server optimizer, it walks along the server's rate first. While no step gains and some blow up, it
+   also lowers the client's rate.
 3. It also tries more momentum at the same rates, which makes the step longer.
 4. A run whose late evaluations fall back by more than a cliff loses half of the excess. A point that loses a cliff
    against the others on a further seed is ruled out.
@@ -65,9 +66,16 @@ class Careful(Climb):
             for axis in rates:
                 yield from _descend(space, start, axis)
             return
-        start = max((point for point in space.grid if point in sound), key=first.__getitem__, default=max(sound))
+        start = max((point for point in space.grid if point in sound), key=first.__getitem__, default=sound[0])
         progress = scale.measure_progress(max(first.values()))
-        for axis in self.order_rates(space):
+        rates = self.order_rates(space)
+        learned = [point for point in sound if scale.measure_progress(first[point]) >= CHANCE]
+        if learned and not any(_is_on_line(point, start, axis) for point in learned for axis in rates[:1]):
+            start = learned[0]
+        # Under an adaptive optimizer, clients that blow up show only as steps that do harm.
+        if space.is_adaptive and len(rates) == 2 and progress <= 0 and len(sound) < len(scores):
+            yield from take_new(space, scores, _descend(space, start, rates.pop()), 1)
+        for axis in rates:
             line = {point: first[point] for point in sorted(scores) if _is_on_line(point, start, axis)}
             ends = [*_extend_line(space, line, start, axis, scale)]
             yield from ends

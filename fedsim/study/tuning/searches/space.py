@@ -52,8 +52,8 @@ class Axis:
         if self.kind == "momentum":
             return self._scale_horizon(value, factor)
         if self.step != FINE:
-            return float(f"{value * self.step ** log2(factor):.12g}")
-        if value == 0 and factor > 1:
+            moved = float(f"{value * self.step ** log2(factor):.12g}")
+        elif value == 0 and factor > 1:
             moved = min((start for start in self.starts if start > 0), default=min(self.high, 1)) / factor
         else:
             moved = value * factor
