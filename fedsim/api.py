@@ -214,7 +214,8 @@ def compare(
     seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves. The default is the scenario's
         `seeds`, or 5.
     baseline : the strategy that the others are compared with. The default is the first.
-    target : a goal such as "test_accuracy=0.9". target.csv has the cost of reaching it. The default is `stop.target`.
+    target : a goal such as "test_accuracy=0.9", or "within=2%" of each run's final score. target.csv has the cost of
+        reaching it. The default is `stop.target`.
     metric : the main metric. The default is the task's test score, or the score of personal or clustered models.
     last : final values are averaged over this many evaluations.
     tune : how to choose each strategy's settings on a validation split of the training data: a section `tune`, such

@@ -225,9 +225,12 @@ class RunList:
     def _metric_sources(self) -> RunSet:
         """One run of each kind, because runs with the same keys and final metrics record the same metrics."""
         latest = (max(runs, key=lambda run: run.row.round) for runs in self._repeats)
-        kinds = _split(
-            latest, lambda run: (run.row.strategy, run.row.round > 0, *run.settings, *run.get_summary_section("final"))
-        )
+
+        def describe(run: RecordedRun) -> tuple[object, ...]:
+            unit = run.settings.get("data.scale_scores")
+            return run.row.strategy, run.row.round > 0, unit, *run.settings, *run.get_summary_section("final")
+
+        kinds = _split(latest, describe)
         return RunSet.from_runs(self._store, (runs[0] for runs in kinds))
 
     @cached_property

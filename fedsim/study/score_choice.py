@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from fedsim.analysis.results.compared import TargetMetricValue
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.core import ScenarioError
 from fedsim.metrics.doubts import is_held_out_score
 from fedsim.scenario import Scenario

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.publish import write_study_figure
 from fedsim.analysis.render.text import render_csv
-from fedsim.analysis.results.compared import TargetMetricValue
 from fedsim.analysis.results.facts import Settings
 from fedsim.analysis.results.paired_statistics import ConfidenceInterval, compute_t_confidence_interval
 from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.analysis.results.run_sources import read_run_folders
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.analysis.results.target_costs import TargetCosts, describe_groups
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.target_files import write_target_files

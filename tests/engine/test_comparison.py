@@ -13,8 +13,9 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
+from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.paired_statistics import RoundsToTarget
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.analysis.run_result import RunResult
 from fedsim.analysis.views.comparison import build_comparison_tables
 from fedsim.backends.ray import session as ray_session

@@ -32,7 +32,7 @@ from fedsim.analysis.results.paired_statistics import (
     rounds_to_target,
 )
 from fedsim.analysis.results.run_set import RunSet
-from fedsim.analysis.results.target import TargetMetricValue as TargetMetricValue
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin

@@ -22,6 +22,7 @@ from fedsim.analysis.views.chart import (
     shorten_names,
 )
 from fedsim.core.contracts import Ids, Vector
+from fedsim.metrics.time_units import choose_time_unit
 from fedsim.participation.buffered.statistics import UpdateArrivalStatistics
 from fedsim.participation.label_shift import LabelShift
 from fedsim.participation.schedules.statistics import Counts, ScheduleSummary
@@ -190,16 +191,18 @@ def _plot_jobs(stats: UpdateArrivalStatistics) -> Plot:
     ranked = sorted(seconds, key=lambda client: (seconds[client], client))
     ranks = np.linspace(0, len(ranked) - 1, min(len(ranked), MAX_TIMELINE_CLIENTS)).astype(int)
     rows = {ranked[rank]: row for row, rank in enumerate(ranks)}
-    times = [step.time_s for step in stats.first_steps]
+    unit = choose_time_unit(step.time_s for step in stats.first_steps)
+    times = [step.time_s / unit.seconds for step in stats.first_steps]
     marks: list[Mark] = [Line(times, [-1] * len(times), "server step", None, marker="|")]
     for fate, style in (("", 0), ("dropped", 6), ("still running", None)):
         if own := [job for job in jobs if job.client in rows and fates.get(job.number, "still running") == fate]:
-            start, end, row = np.array([(job.start_s, job.end_s, rows[job.client]) for job in own]).T
+            start, end = np.array([(job.start_s, job.end_s) for job in own]).T / unit.seconds
+            row = np.array([rows[job.client] for job in own])
             shades = None if fate else [staleness[job.number] for job in own]
             marks.append(Boxes(start, end - start, row - 0.4, 0.8, fate, style, shades, has_edges=True))
     ticks: dict[float, str] = {row: f"{client:,}" for client, row in rows.items() if row % ceil(len(rows) / 14) == 0}
     subset = f", {len(rows)} of {len(ranked):,} active clients" if len(rows) < len(ranked) else ""
-    x = AxisOptions("simulated time (s)", (0, times[-1] or 1.0))
+    x = AxisOptions(unit.rename("simulated time (s)"), (0, times[-1] or 1.0))
     y = AxisOptions("client, fastest first", (len(rows) - 0.4, -1.7), ticks)
     scale = AxisOptions("staleness", is_log=True, is_count=True)
     return Plot(f"Schedule: the first {len(times):,} steps{subset}", x, y, marks, scale)

@@ -37,8 +37,8 @@ def runs(
     """
     from fedsim.analysis.frames import open_database_for_reading
     from fedsim.analysis.results.run_grouping import find_distinguishing_settings
+    from fedsim.analysis.results.run_set import RecordedRun, RunSet
     from fedsim.metrics.main_metric import get_score
-    from fedsim.metrics.registry import get_display_name
     from fedsim.metrics.service_client import is_service_url
     from fedsim.store.queries import read_run_list_change_marker
     from fedsim.store.search import RunFilter, find_runs
@@ -58,7 +58,8 @@ def runs(
     names = ["run", "name", "strategy", "seed", "status", "rounds", "started"]
     names += [name for name in ("group", "differs", "tags") if any(row[name] for row in cells)]
     body = ([row[name] for name in (*names, *formats)] for row in cells)
-    print_table("", [*names, *map(get_display_name, formats)], body, stub=len(names))
+    catalog = RunSet.from_runs(None, map(RecordedRun, rows.values())).catalog
+    print_table("", [*names, *map(catalog.get_title, formats)], body, stub=len(names))
     if len(matches) > limit:
         typer.echo(f"{len(matches) - limit} more; increase --limit to show them")
     if has_runs and not matches:

@@ -11,6 +11,7 @@ import numpy as np
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.buffered.arrival_schedule import ServerStep, list_client_ids_of_jobs
 from fedsim.participation.membership import Membership
+from fedsim.tabular.durations import UNIT_S, choose_unit
 
 NUM_JOBS_TO_PLOT = 400
 """The timeline plot shows the first server steps, until they contain this many training jobs."""
@@ -108,8 +109,9 @@ def summarize_groups(
 
 def build_async_statistics_table(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Format the statistics of an asynchronous schedule as table rows of (quantity, value)."""
+    unit = choose_unit(summary["virtual_s"])
     rows = [
-        ("simulated time (s)", f"{summary['virtual_s']:,.6g}"),
+        (f"simulated time ({unit})", f"{summary['virtual_s'] / UNIT_S[unit]:,.6g}"),
         ("client updates", f"{summary['client_updates']:,}"),
         *(
             (f"updates of the group {name}", f"{100 * group['update_share']:.3g} %")

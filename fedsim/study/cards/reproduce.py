@@ -16,7 +16,8 @@ from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES
-from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
+from fedsim.analysis.results.compared import ComparedRun
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.data.traits import read_data_traits

@@ -14,11 +14,12 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES, write_comparison_files
 from fedsim.analysis.comparison_grid import SETTINGS_FOLDER, ComparisonGrid, write_grid_files
 from fedsim.analysis.publish import write_study_figure
-from fedsim.analysis.results.compared import ComparedRun, TargetMetricValue
+from fedsim.analysis.results.compared import ComparedRun
 from fedsim.analysis.results.methods import Preparation, assign_styles
 from fedsim.analysis.results.participation import do_runs_differ_in_participants
 from fedsim.analysis.results.search_maps import write_board
 from fedsim.analysis.results.study_plan import Design, PlanEntry, read_plan, write_plan
+from fedsim.analysis.results.target import TargetMetricValue
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import GridSearchResults, describe_preparation, get_margin, summarize_tuning
 from fedsim.core import ScenarioError, Strategy
