@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from flwr.app import MetricRecord
 
+from fedsim.core.addresses import hide_address_password
 from fedsim.core.contracts import Parameters, PeerRule
 from fedsim.core.run_files import SPOOL_FILE
 from fedsim.core.strategy_traits import read_traits
@@ -34,6 +35,7 @@ from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.rounds import read_columns, read_round_events
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.scenario.plugins import build_run_catalog
+from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import RoundResult
 from fedsim.store.service_sink import check_service_token
 from fedsim.store.sink import DatabaseSink
@@ -84,7 +86,7 @@ class Reporter:
         self._csv = deployment.folder.open_rounds((*COLUMNS, spread), self._catalog)
         self._csv.remove_rounds_after(deployment.rounds)
         self._recorder = RunEventRecorder(sinks, EventLog(path), self._catalog)
-        text = json.dumps(settings["scenario"], indent=1)
+        text = json.dumps(map_addresses(settings["scenario"], hide_address_password), indent=1)
         count = deployment.population.num_clients
         self._recorder.emit(RunStarted(**self._description, num_clients=count, rounds=num_rounds, scenario=text))
         self._recorder.discard_rounds_after(self._run, deployment.rounds)

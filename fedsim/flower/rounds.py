@@ -23,6 +23,7 @@ from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
 from fedsim.core import Failure, Population, ScenarioError
+from fedsim.core.addresses import hide_address_password
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.strategy_traits import read_traits
 from fedsim.flower.deployment import ClientFiles, Deployment, Saving, lock_folder
@@ -35,6 +36,7 @@ from fedsim.flower.roster import USE_MOD, Roster
 from fedsim.flower.sampling import Sampler, count_fraction
 from fedsim.flower.wrappers import NoiseWrapper, find_callers
 from fedsim.metrics.measured.learning import LATEST
+from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import RoundResult, ServerState
 from fedsim.server.model_average import move_average
 from fedsim.system.terminal import escape_control_characters
@@ -139,7 +141,8 @@ class DeployedStrategy(Strategy):
 
     def summary(self) -> None:
         """Log the rule and the number of clients."""
-        log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
+        rule = map_addresses(self.rule, hide_address_password)
+        log(INFO, "\t└──> fedsim's %s over %d clients", rule, self.population.num_clients)
 
     def start(
         self,

@@ -16,7 +16,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import prod
 
-from fedsim.core.addresses import hide_option
+from fedsim.core.secret_options import MASK, is_secret
+from fedsim.metrics.passwords import hide_nested_passwords
 from fedsim.scenario.checks.compare_entries import FIXED_IN_VARIANTS
 from fedsim.scenario.key_hints import suggest_scenario_key
 from fedsim.scenario.paper_names import TAG_KEYS, format_setting
@@ -79,7 +80,7 @@ def _parse_axis(axis: str, entry: MappingEntry, sections: Collection[str], repor
     # `model: [{name: mlp, hidden: [8]}]` lists values, while `model: [{name: Small, model: mlp}]` lists groups.
     is_key = axis.partition(".")[0] in sections
     if not mappings or (is_key and not all(_is_group(item, sections) for item in mappings)):
-        names = _name_values([yaml_node_to_python_value(item) for item in node.items])
+        names = _name_values(axis, [yaml_node_to_python_value(item) for item in node.items])
         return [Choice(name, {axis: item}) for name, item in zip(names, node.items, strict=True)]
     choices = []
     for index, item in enumerate(node.items):
@@ -101,16 +102,18 @@ def _build_group(name: str, entries: Mapping[str, MappingEntry]) -> Choice:
     return Choice(name, {key: entry.node for key, entry in entries.items()}, is_group=True)
 
 
-def _name_values(values: list[object]) -> list[str]:
+def _name_values(axis: str, values: list[object]) -> list[str]:
     """Name a section by its kind, followed by its options.
 
-    >>> _name_values([1.0, None, {"kind": "dirichlet", "alpha": 0.1}, [8, 8]])
+    >>> _name_values("data.partition", [1.0, None, {"kind": "dirichlet", "alpha": 0.1}, [8, 8]])
     ['1', 'none', 'dirichlet, alpha = 0.1', '[8, 8]']
     """
     names = []
-    for value in values:
-        if isinstance(value, Mapping):
-            options = ((key, format_setting(hide_option(key, option))) for key, option in value.items())
+    for number, value in enumerate(values, start=1):
+        if is_secret(axis, value):
+            names.append(f"{MASK} {number}")
+        elif isinstance(value, Mapping):
+            options = ((key, format_setting(option)) for key, option in hide_nested_passwords(value).items())
             names.append(", ".join(text if key in TAG_KEYS else f"{key} = {text}" for key, text in options))
         else:
             names.append("none" if value is None else format_setting(value))

@@ -5,6 +5,7 @@ import stat
 from pathlib import Path
 
 import pytest
+from flwr.app import ConfigRecord
 
 import fedsim
 from fedsim.cli import main
@@ -14,6 +15,8 @@ from fedsim.metrics.sinks.tracker_helpers import flatten_settings
 from fedsim.run_folder.kept_passwords import forget_addresses, keep_addresses, locate_passwords
 from fedsim.scenario.passwords import list_addresses_to_keep
 from fedsim.store.run_folders import read_run_record
+from tests.engine import apps
+from tests.flower.superlink import SuperLink, deploy
 
 pytestmark = pytest.mark.slow
 
@@ -142,6 +145,34 @@ def test_no_file_of_a_study_has_a_secret():
     assert call("resume", str(study.entries[1].outcome.folder), "--rounds", "3", "-q") == 0
     other = {"strategy": RULE, "sweep": {"strategy.api_key": [f"{SECRET}-{k}-of-the-rule" for k in "ab"]}}
     fedsim.sweep(scenario | other, out="runs/sweep", parallel=1)
+    assert find_secret() == []
+
+
+@pytest.mark.usefixtures("quick_studies")
+def test_a_secret_on_an_axis_names_no_setting():
+    scenario = SCENARIO | {"data": DATA | OPTIONS}
+    across = {"data.token": [f"{SECRET}-{k} token: it's long" for k in "ab"]}
+    study = fedsim.compare(scenario, ["fedavg"], 1, across=across, out="runs/study", parallel=1)
+    assert [entry.outcome.status for entry in study.entries] == ["completed"] * 2
+    assert SECRET not in str(study)
+    assert find_secret() == []
+
+
+def test_a_deployment_neither_stores_nor_logs_a_secret_and_continues(monkeypatch, caplog):
+    monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)
+    start = {"train_config": ConfigRecord({"hf-token": SECRET})}
+    for rounds in (1, 2):
+        deploy(SuperLink({500: 0}), RULE["name"], rounds, api_key=RULE["api_key"], out="runs/a", start=start)
+    assert find_secret() == []
+    assert "api_key='***'" in caplog.text
+
+
+def test_a_flower_apps_option_is_masked_and_reaches_the_app():
+    body = f"@server.main()\ndef main(grid, context):\n    assert context.run_config['hf-token'] == '{SECRET}'\n"
+    app = apps.write(Path("app").absolute(), body)
+    with (app / "pyproject.toml").open("a") as file:
+        file.write(f'hf-token = "{SECRET}"\n')
+    assert call("flower-app", str(app), "--nodes", "1", "--hosts", "0", "--out", "runs/a") == 0
     assert find_secret() == []
 
 

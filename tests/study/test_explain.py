@@ -10,6 +10,7 @@ from scipy import stats
 
 import fedsim
 from fedsim.analysis.explanation import write_explanation_files
+from fedsim.analysis.results.study_plan import read_plan
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.run_folder.reader import read_folder, read_settings
@@ -215,6 +216,18 @@ def test_the_shuffles_of_a_run_out_of_budget_are_as_long_and_another_metric_scor
     (rounds,) = {run.summary["rounds"] for run in runs}
     assert rounds < TOY["rounds"]
     assert explanation.scores["score"].tolist() == [run.final["distance"] for run in runs]
+
+
+def test_a_comparison_in_the_folder_keeps_its_baseline_its_seeds_and_its_table(explain, tmp_path, quick_studies):
+    changes = {"rounds": 4, "compare": ["fedavg", "fedau"], "evaluate": {"every": 1}}
+    out = tmp_path / "out"
+    fedsim.compare(TOY | changes, seeds=2, baseline="fedau", last=2, out=out, parallel=1)
+    plan = read_plan(out)
+    table = fedsim.table(out)
+    explain(changes)
+    assert read_plan(out) == plan
+    assert {entry.method for entry in plan.values() if entry.is_baseline} == {"FedAU"}
+    assert fedsim.table(out).equals(table)
 
 
 def test_without_absence_nothing_is_trained_again(explain):

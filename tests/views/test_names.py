@@ -11,6 +11,7 @@ from fedsim.analysis.render import fonts
 from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.render.layout import draw_screen_figure
+from fedsim.analysis.render.text import render_text
 from fedsim.analysis.views.chart import AxisOptions, Line, Plot, label_positions, shorten_names
 from fedsim.analysis.views.table import Table
 
@@ -57,3 +58,8 @@ def test_pdflatex_prints_a_table_with_any_names(tmp_path):
     assert subprocess.run(command, cwd=tmp_path, capture_output=True, check=False).returncode == 0
     printed = (tmp_path / "paper.log").read_text("latin-1").splitlines()
     assert "[6B65][884C]" in "".join(line[-1] for line in printed if "\\OT1/cmr" in line)
+
+
+def test_columns_in_a_terminal_align_beside_wide_letters():
+    table = Table("", ("", "mean"), (("联邦平均", "0.5"), ("FedAvg", "0.25")))
+    assert render_text(table).splitlines()[1:] == ["联邦平均   0.5", "FedAvg    0.25"]

@@ -57,7 +57,8 @@ def _search_installed_fonts(letter: str) -> str | None:
 
 @cache
 def _suggest_font() -> None:
-    log.warning("a figure shows some letters as code points, because no font has them; install one, such as Noto Sans")
+    advice = "install one, such as Noto Sans CJK for Chinese, Japanese and Korean"
+    log.warning("a figure shows some letters as code points, because no font has them; %s", advice)
 
 
 @cache

@@ -7,6 +7,8 @@ from itertools import zip_longest
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
+from rich.cells import cell_len
+
 from fedsim.analysis.views.cells import TableContent
 from fedsim.metrics.csv_escaping import escape_text_cells
 from fedsim.system.terminal import escape_control_characters
@@ -23,10 +25,8 @@ def render_text(table: TableContent, width: int | None = None, *, wraps_names: b
     Without `wraps_names`, a row that does not fit is wider instead.
     """
     header, *body = ([" ".join(str(cell).split()) for cell in row] for row in (table.flat_header, *table.rows))
-    widths = [max(map(len, column)) for column in zip(header, *body, strict=True)]
-    needed = [
-        max(len(text) for text in (*heading.split(), *cells, "")) for heading, *cells in zip(header, *body, strict=True)
-    ]
+    widths = [max(map(cell_len, column)) for column in zip(header, *body, strict=True)]
+    needed = [max(map(cell_len, (*heading.split(), *cells, ""))) for heading, *cells in zip(header, *body, strict=True)]
     while width and sum(widths) + 2 * len(widths) > width and max(widths) > 1:
         # Prose and long names wrap first, and then headings, so that a number stays on its line.
         urgency = [(own > needed[k], own * (1.5 if k == 0 else 1)) for k, own in enumerate(widths)]
@@ -39,13 +39,19 @@ def render_text(table: TableContent, width: int | None = None, *, wraps_names: b
     for row in (header, *body):
         name = wrap_line(row[0], widths[0], "  " if widths[0] > 10 else "")
         for parts in zip_longest(name, *map(wrap_line, row[1:], widths[1:]), fillvalue=""):
-            cells = (f"  {part:{'>' if table.is_numeric(k) else '<'}{widths[k]}}" for k, part in enumerate(parts))
+            cells = ("  " + _pad(part, widths[k], table.is_numeric(k)) for k, part in enumerate(parts))
             lines.append("".join(cells).rstrip().removeprefix("" if table.title else "  "))
     for note in table.notes:
         lines += wrap_line("  " + re.sub("^Bold:", "[ ]:", note), width, "    ")
     if table.appendix is not None:
         lines += ["", render_text(table.appendix, width, wraps_names=wraps_names)]
     return escape_control_characters("\n".join(lines))
+
+
+def _pad(text: str, width: int, is_numeric: bool) -> str:
+    # A Chinese letter takes two columns.
+    gap = " " * (width - cell_len(text))
+    return gap + text if is_numeric else text + gap
 
 
 def wrap_line(text: str, width: int | None, indent: str = "") -> list[str]:

@@ -16,6 +16,7 @@ from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_participation import FlowerAppParticipationTracker, FlowerAppRoundRecord
 from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
+from fedsim.core.addresses import hide_address_password
 from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
 from fedsim.core.flower_project import read_flower_project
 from fedsim.core.run_files import SPOOL_FILE
@@ -34,6 +35,7 @@ from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, from_dict, slugify
 from fedsim.scenario.checks.features import has_dropouts
 from fedsim.scenario.checks.pace import reject_ready_pace
+from fedsim.scenario.serialization import map_addresses
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
@@ -197,7 +199,7 @@ def _run_flower_app_and_save_metrics(
     run = new_run_id()
     store = str(folder.path.absolute().parent / "fedsim.db")
     text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(
-        settings, indent=1, default=str
+        map_addresses(settings, hide_address_password), indent=1, default=str
     )
     folder.write_scenario(f"{text}\n")
     candidates = (app.config.get(name) for name in NUM_ROUNDS_KEYS)

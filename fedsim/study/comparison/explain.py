@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import JSON_FILE
 from fedsim.analysis.comparison_grid import SETTINGS_FOLDER
 from fedsim.analysis.explanation import IGNORED_STOPS, Explanation, collect_explanation, write_explanation_files
-from fedsim.analysis.results.study_plan import read_plan
+from fedsim.analysis.results.study_plan import read_plan, write_plan
 from fedsim.analysis.results.target import parse_target
 from fedsim.analysis.run_result import NOT_RUN, RunResult
 from fedsim.analysis.tuning import TUNING_FILE
@@ -20,8 +20,9 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.participation.schedules.shuffles import ACTUAL, FULL, SHUFFLED_CLIENTS, SHUFFLED_ROUNDS
+from fedsim.run_folder.discovery import read_replaced_runs
 from fedsim.scenario import Scenario, add_source_locations, slugify
-from fedsim.study.comparison.compare import open_comparison, plan_comparison, run_comparison
+from fedsim.study.comparison.compare import ComparisonPlan, open_comparison, plan_comparison, run_comparison
 from fedsim.study.comparison.shuffled_runs import ActualRun, explain_lost_metric, list_obstacles
 from fedsim.study.comparison.study_progress import StudyProgress
 from fedsim.study.execution.run_execution import PlannedRun, open_study_folder
@@ -65,9 +66,9 @@ def explain(
             home = stack.enter_context(open_study_folder(out, ""))
             out = home / SCHEDULES_FOLDER / f"tuned-for-{slugify(tune.metric or 'default')}"
         study, folder = stack.enter_context(open_comparison(scenario, "explain", seeds, out, tune, metric=metric))
-        # The study's plan is written again, and keeps the metric and the target that `compare` gave it.
+        # The study's plan is written again, and keeps the metric, the target and the baseline that `compare` gave it.
         target = parse_target(study_target) if study_target else None
-        study = replace(study, metric=study_metric or None, target=target)
+        study = replace(study, metric=study_metric or None, target=target, baseline=_find_baseline(folder, study))
         runner = StudyRunner(
             folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
         )
@@ -80,7 +81,8 @@ def explain(
         if home is not None:
             runner.report(f"the comparison stays as it is; the tuning for this metric and its runs go to {folder}")
         runner.report("training on the actual schedule")
-        actual = run_comparison(study, runner, last, [metric] if metric else [], None)
+        with _keeping_comparison(folder):
+            actual = run_comparison(study, runner, last, [metric] if metric else [], None)
         actual = {label: replace(one, requested_target=None, _requested_metric=metric) for label, one in actual.items()}
         runner.report("training on the shuffled schedules")
         settings = {
@@ -102,6 +104,27 @@ def _read_study_choices(out: str | Path | None) -> tuple[str, str]:
     return next(((entry.metric, entry.target) for entry in entries.values() if entry.is_current), ("", ""))
 
 
+def _find_baseline(folder: Path, study: ComparisonPlan) -> str:
+    names = {entry.method for entry in read_plan(folder).values() if entry.is_baseline}
+    return next((label for label, name in study.parts[0].names.items() if name in names), study.baseline)
+
+
+@contextmanager
+def _keeping_comparison(folder: Path) -> Iterator[None]:
+    """Restore the plan of a comparison, whose seeds, methods or `last` may differ, unless its runs became outdated."""
+    entries = {name: entry for name, entry in read_plan(folder).items() if entry.is_current}
+    replaced = read_replaced_runs(folder)
+    try:
+        yield
+    finally:
+        if entries and _list_comparisons(folder) and read_replaced_runs(folder) == replaced:
+            write_plan(folder, entries)
+
+
+def _list_comparisons(folder: Path) -> list[Path]:
+    return [*folder.glob(JSON_FILE), *folder.glob(f"{SETTINGS_FOLDER}/*/{JSON_FILE}")]
+
+
 def _would_retune(
     out: str | Path | None, tune: HyperparameterTuningOptions, study_tune: HyperparameterTuningOptions | None
 ) -> bool:
@@ -111,8 +134,7 @@ def _would_retune(
     results: list[Path] = []
     # Opening the folder reports an invalid path.
     with suppress(OSError, ValueError):
-        folder = resolve_path(out)
-        results = [*folder.glob(JSON_FILE), *folder.glob(f"{SETTINGS_FOLDER}/*/{JSON_FILE}")]
+        results = _list_comparisons(resolve_path(out))
     # `tune` may name the metric that the comparison took by default.
     return any(_read_tuned_metrics(path.with_name(TUNING_FILE)) != {tune.metric} for path in results)
 
