@@ -175,7 +175,8 @@ class ClientHookRunner:
             parts = TrainingAdjustments(start=lane.models, delta_from_start=True)
         for index, (entry, inputs) in enumerate(zip(self._entries, lane.inputs, strict=True)):
             if not entry.methods.isdisjoint(STEP_METHODS):
-                step_hooks.append((entry.hook, deepcopy(inputs) if entry.is_custom else inputs))
+                # A step gives its hook copies of these arrays.
+                step_hooks.append((entry.hook, inputs))
             if "before_training" not in entry.methods:
                 continue
             part = self._calls[index].before_training(inputs)

@@ -110,6 +110,14 @@ def test_gradients_equal_autograds():
     assert torch_private.get_sequence_number(logs.grad_fn) < torch_private.get_sequence_number(loss.grad_fn)
 
 
+def test_the_cross_entropy_has_the_bits_of_autograd():
+    logits, y = torch.linspace(-3, 5, 35).sin().view(7, 5).requires_grad_(), torch.tensor([0, 4, -100, 1, 1, 3, 2])
+    expected = nn.functional.cross_entropy(logits, y)
+    loss, gradient = torch_private.differentiate_cross_entropy(logits.detach(), y)
+    assert torch.equal(loss, expected)
+    assert torch.equal(gradient, torch.autograd.grad(expected, logits)[0])
+
+
 def test_a_convolution_with_other_weights_keeps_its_padding():
     layer, other = (nn.Conv2d(1, 1, 3, padding=1, padding_mode="circular") for _ in range(2))
     x = torch.arange(16.0).view(1, 1, 4, 4)

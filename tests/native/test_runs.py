@@ -66,6 +66,10 @@ METHODS = {
     "only-parameters": ("forward", hooked("OnlyParameters")),
     "only-head": ("forward", NORMALIZED | hooked("OnlyHead", **HEAVY)),
     "saliency": ("backward", NORMALIZED | hooked("Saliency")),
+    "quiet-penalty": ("backward", hooked("QuietPenalty")),
+    "quiet-penalty-statistics": ("backward", NORMALIZED | hooked("QuietPenalty", **HEAVY)),
+    "reversal": ("backward", BUILT_IN | hooked("Reversal")),
+    "in-place": ("backward", {"model": {"name": USER + "Means"}} | hooked("ChangesInPlace", **HEAVY)),
     "means": ("train", {"model": {"name": USER + "Means"}}),
     "noisy": ("differentiate", hooked("Noisy")),
     "smaller": ("differentiate", NORMALIZED | hooked("Smaller")),
@@ -107,6 +111,7 @@ def assert_runs_agree(ours, theirs):
         "moon",
         "fedsam",
         "input-penalty",
+        "quiet-penalty",
         "on-step",
     ),
 )

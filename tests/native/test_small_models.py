@@ -42,13 +42,14 @@ def create_trainer(data=None, **options):
         ({"personal": {"method": "apfl"}}, "dense"),
         ({"strategy": {"name": "fedavg", "correction": {"name": "fedhyper", "form": "cl"}}}, "dense"),
         ({"participation": {"kind": "full", "select": {"how": "oort", "size": 2}}}, "native"),
-        ({"strategy": "fedsam"}, "dense"),
+        ({"strategy": "fedsam"}, "native"),
+        ({"strategy": "fedlc", "client": {"optimizer": "adam"}}, "native"),
         ({"client": {"optimizer": "adam"}}, "dense"),
         ({"client": {"batch_size": 257}}, "dense"),
         ({"client": {"lane_bytes": 10**6}}, "dense"),
     ],
 )
-def test_auto_takes_the_library_unless_a_step_needs_python(sections, kernel, scenario):
+def test_auto_takes_the_library_unless_a_lane_saves_python(sections, kernel, scenario):
     assert build_experiment(from_dict(scenario | SMALL | sections)).trainer.kernel_choice.kernel == kernel
 
 

@@ -120,6 +120,31 @@ class Saliency(ClientHooks):
         return torch.autograd.grad(prediction.output.square().sum(), prediction.features)[0].norm().sigmoid()
 
 
+class QuietPenalty(ClientHooks):
+    """Would get a wrong slope without any error, if the output did not depend on the features."""
+
+    def adjust_loss(self, step, loss):
+        total = loss + step.features.mean() * (1 + torch.rand(()))
+        if step.number == 1:
+            return total
+        (slope,) = torch.autograd.grad(total, step.features, create_graph=True)
+        return total + 10 * slope.square().sum()
+
+
+class Reversal(ClientHooks):
+    def adjust_loss(self, step, loss):
+        step.features.register_hook(torch.neg)
+        return loss
+
+
+class ChangesInPlace(ClientHooks):
+    def adjust_loss(self, step, loss):
+        before = step.forward_at(step.start).features
+        step.x.mul_(2)
+        after = step.forward_at(step.start).features
+        return loss + ((after - before) * step.features).mean() + 0.1 * step.params.square().sum()
+
+
 class Noisy(ClientHooks):
     def adjust_batch(self, step, x, y):
         return x + torch.randn_like(x), 3 - y

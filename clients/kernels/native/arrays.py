@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import torch
+from torch import Tensor
 
 from fedsim.core.vector_pool import VectorPool
 
@@ -26,8 +28,22 @@ def round_up(count: int, multiple: int) -> int:
 def allocate(size: int, aligned_at: int = 0, pool: VectorPool | None = None) -> Floats:
     """Return an empty vector whose entry `aligned_at` starts a cache line. Alignment changes only the speed."""
     memory = np.empty(size + LINE, np.float32) if pool is None else pool.take(size + LINE, np.float32)
-    first = -(memory.ctypes.data // 4 + aligned_at) % LINE
+    first = -(_locate(memory) // 4 + aligned_at) % LINE
     return memory[first : first + size]
+
+
+def copy_to_aligned_tensor(array: Floats) -> Tensor:
+    """Return a copy that is aligned like a new tensor, because rounding in PyTorch can depend on that."""
+    # Each operation of PyTorch takes as long as several of NumPy's.
+    memory = np.empty(array.size + LINE, FLOAT32)
+    copy: Floats = np.ndarray(array.shape, FLOAT32, memory, -_locate(memory) % (4 * LINE))
+    copy[...] = array
+    return torch.from_numpy(copy)
+
+
+def _locate(array: npt.NDArray[Any]) -> int:
+    # `array.ctypes` takes three times as long.
+    return addressof(c_char.from_buffer(array))  # type: ignore[arg-type]  # NumPy's types lack the buffer protocol.
 
 
 def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike = FLOAT32) -> int | None:
@@ -35,9 +51,8 @@ def get_address(array: npt.NDArray[Any] | None, size: int, dtype: npt.DTypeLike 
     if array is None:
         return None
     flags = array.flags
-    # `array.ctypes` takes three times as long.
     if flags.carray and array.size == size > 0 and array.dtype == dtype:
-        return addressof(c_char.from_buffer(array))  # type: ignore[arg-type]  # NumPy's types lack the buffer protocol.
+        return _locate(array)
     if array.dtype != dtype or array.size != size or not (flags.c_contiguous and flags.aligned):
         found = f"{array.dtype} of shape {array.shape} and strides {array.strides}"
         raise ValueError(f"the native kernel needs {size} contiguous entries of {np.dtype(dtype)}, got {found}")

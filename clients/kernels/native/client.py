@@ -22,10 +22,10 @@ from fedsim.clients.batches import Batches
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.native.adam import AdamStep, can_take_adam_step
 from fedsim.clients.kernels.native.arrays import Floats, as_floats
-from fedsim.clients.kernels.native.built_in_model import BuiltInModel
 from fedsim.clients.kernels.native.clipping import can_clip
+from fedsim.clients.kernels.native.direct_model import DirectModel
 from fedsim.clients.kernels.native.examples import Batch, Dataset, Examples
-from fedsim.clients.kernels.native.model import HookedNetworks, NativeModel
+from fedsim.clients.kernels.native.model import HookedNetworks
 from fedsim.clients.kernels.native.network import BatchLoss, Network, Sgd
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
@@ -159,11 +159,7 @@ class Client:
             return 0.0
         if lane.hooks is not None:
             # Any hook but one on the loss may ask for a gradient.
-            if (
-                is_fused
-                and isinstance(self._model, BuiltInModel)
-                and not (lane.hooks.gradient_hooks or lane.hooks.batch_hooks)
-            ):
+            if is_fused and not (lane.hooks.gradient_hooks or lane.hooks.batch_hooks):
                 self._model.take_steps_itself(self._describe_sgd(), lane.settings.frozen, lane.settings.private)
             return self._take_steps(self._run_batch_hooks(lane.hooks), is_fused)
         if space.dataset is None:
@@ -196,46 +192,30 @@ class Client:
         return self._space.runner.loss.compute_batch_mean
 
     @cached_property
-    def _model(self) -> NativeModel:
-        networks = self._lane.networks
-        hooks = self._lane.hooks
-        assert networks is not None
-        assert hooks is not None
-        is_built_in = all(method.is_built_in for method in hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks)
-        # A custom loss may modify the output, which autograd forbids for a leaf.
-        kind = BuiltInModel if is_built_in and not hooks.runner.loss.is_custom else NativeModel
-        return kind(networks, hooks, torch.from_numpy(self._space.weights), self.statistics)
-
-    def _read_batches(self, model: BuiltInModel, dataset: Dataset, *, stay: bool) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the batches. If they `stay` unchanged, tell the model where each lies among the round's examples."""
-        positions = self._lane.batches.positions[self._row, : len(self._sizes)]
-        distinct = np.flatnonzero(np.bincount(positions.reshape(-1)))
-        examples = dataset.select(self._ids, distinct, None)
-        for size, rows in zip(self._sizes, distinct.searchsorted(positions), strict=True):
-            x, y = examples.read(rows[:size])
-            if stay:
-                model.examples = examples
-                model.rows = rows[:size]
-                model.x = x
-            yield x, y
+    def _model(self) -> DirectModel:
+        assert self._lane.networks is not None
+        return DirectModel(
+            self._lane.networks, self._lane.hooks, torch.from_numpy(self._space.weights), self.statistics
+        )
 
     def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
         """Yield each step's batch, or the hooks' own step if they change the gradient."""
-        batches = self._load_batches()
-        dataset = self._space.dataset
-        if isinstance(self._model, BuiltInModel) and dataset is not None and self._augment is None:
-            batches = self._read_batches(self._model, dataset, stay=not hooks.batch_hooks)
+        model = self._model
+        positions = self._lane.batches.positions[self._row]
+        parts = [slice(k * self._stride, k * self._stride + size) for k, size in enumerate(self._sizes)]
+        if self._space.dataset is not None and self._augment is None:
+            model.examples = self._examples
+        batches = self._load_batches() if model.examples is None else map(model.examples.read, parts)
         for number, batch in enumerate(batches, 1):
-            self._model.derive_key = partial(self._derive_key, number)
-            self._model.rate = rate = self._lane.settings.for_local_step(number).rate
-            positions = self._lane.batches.positions[self._row, number - 1]
-            is_last = number == len(self._sizes)
-            step = hooks.begin_step(self._row, number, rate, batch, positions, lambda: self._model, is_last=is_last)
-            yield (
-                step
-                if hooks.changes_gradients or not self._model.accepts(step.x)
-                else Batch.from_tensors(step.x, step.y)
+            model.part = parts[number - 1]
+            model.derive_key = partial(self._derive_key, number)
+            model.rate = rate = self._lane.settings.for_local_step(number).rate
+            model.x = batch[0]
+            is_last = number == len(parts)
+            step = hooks.begin_step(
+                self._row, number, rate, batch, positions[number - 1], lambda: model, is_last=is_last
             )
+            yield step if hooks.changes_gradients or not model.accepts(step.x) else Batch.from_tensors(step.x, step.y)
 
     def _take_steps(self, batches: Iterator[Batch | Step], is_fused: bool) -> float:
         total = 0.0

@@ -13,7 +13,14 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.native import structs
-from fedsim.clients.kernels.native.arrays import Floats, Integers, as_floats, get_address
+from fedsim.clients.kernels.native.arrays import (
+    FLOAT32,
+    Floats,
+    Integers,
+    as_floats,
+    copy_to_aligned_tensor,
+    get_address,
+)
 from fedsim.core import ClientData, TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data import Partitioned
@@ -43,19 +50,21 @@ class Examples:
         assert self.y is not None
         return self.y if self.rows is None else self.y[self.rows]
 
-    def read(self, numbers: Integers) -> tuple[Tensor, Tensor]:
+    def read(self, part: slice) -> tuple[Tensor, Tensor]:
         """Return some standardized examples, without augmentation, and their targets."""
-        x = self.x.take(numbers if self.rows is None else self.rows[numbers], 0)
-        y = torch.from_numpy(self.targets[numbers])
+        assert self.rows is not None
+        x = self.x.take(self.rows[part], 0)
+        y = self.targets[part]
+        targets = copy_to_aligned_tensor(y) if y.dtype == FLOAT32 else torch.from_numpy(y.copy())
         if x.dtype == np.int64:
-            return torch.from_numpy(x), y
+            return torch.from_numpy(x), targets
         x = x.astype(np.float32, copy=False)
         if self.divisor != 1:
             x /= np.float32(self.divisor)
         if self.mean is not None and self.deviation is not None:
             x -= self.mean
             x /= self.deviation
-        return torch.from_numpy(x), y
+        return copy_to_aligned_tensor(x), targets
 
     @cached_property
     def tokens_needed(self) -> float:

@@ -85,7 +85,6 @@ class NativeKernel:
         statistics = self._space.plan.program.statistics
         size = runner.layout.size
         buffers = []
-        # This traces the module, which the hooks' recorder would prevent.
         lane.networks = self._space.hooked_networks if lane.adjustments.step_hooks else None
         with (
             random_generators.restoring_generators() if self._space.is_random else nullcontext(),

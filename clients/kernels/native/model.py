@@ -19,12 +19,13 @@ from fedsim.clients.kernels.native.network import Network
 from fedsim.clients.kernels.native.passes import Passes
 from fedsim.clients.kernels.native.plan import NativePlan
 from fedsim.clients.kernels.step_hooks.lane import LaneInputs, StepHookRunner
-from fedsim.clients.kernels.step_hooks.models import ClippingModel, ForwardPass, StepModel, split_into_named_tensors
+from fedsim.clients.kernels.step_hooks.models import ForwardPass, LibraryModel, StepModel, split_into_named_tensors
 from fedsim.clients.kernels.tracing.table import UnsupportedError
 from fedsim.clients.kernels.tracing.tracer import trace_table
 from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.buffers import evaluation_mode, find_norm_layers_with_running_stats
 from fedsim.models.modules.tied_weights import call_with_parameters
+from fedsim.task.losses.cross_entropy import CrossEntropy
 
 Extra = TypeVar("Extra")
 
@@ -35,6 +36,7 @@ class HookedNetworks:
     def __init__(self, plan: NativePlan, runner: StepHookRunner) -> None:
         self.plan = plan
         self.whole = Network(plan.program)
+        self.has_plain_loss = runner.loss == CrossEntropy() and len(plan.program.output_shape) == 1
         self._runner = runner
         self._tables = {True: plan.program.table}
         with suppress(UnsupportedError), evaluation_mode([runner.module]):
@@ -52,7 +54,7 @@ class HookedNetworks:
         return self._passes.get(key)
 
 
-class NativeModel(ClippingModel):
+class NativeModel(LibraryModel):
     """A `StepModel` on flat parameters and statistics. The kernel sets each step's `rate` and `derive_key`."""
 
     def __init__(self, networks: HookedNetworks, lane: LaneInputs, params: Tensor, statistics: Floats) -> None:
@@ -61,6 +63,7 @@ class NativeModel(ClippingModel):
         self.rate = 0.0
         self._plan = networks.plan
         self._whole = networks.whole
+        self._has_plain_loss = networks.has_plain_loss
         self._lane = lane
         self._runner = lane.runner
         self._params = params
@@ -137,6 +140,20 @@ class NativeModel(ClippingModel):
             if part is not None and self._training is not None:
                 gradient[self._training.head_parts[index]].add_(part.reshape(-1))
         return gradient, extra
+
+    def differentiate_task(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
+        # The library's own cross-entropy would round differently than it does beside a hook on the loss.
+        has_labels = type(y) is Tensor and y.ndim == 1 and y.dtype == torch.int64
+        if not (self._has_plain_loss and has_labels and self.accepts(x)):
+            return None
+        network = self._whole
+        network.load(self._params.numpy(), self._statistics)
+        network.restrict()
+        loss, error = torch_private.differentiate_cross_entropy(network.forward_tensor(x)[0], y)
+        gradient = torch.empty_like(self._params)
+        network.backward([error], gradient.numpy())
+        self.unused = ()
+        return loss, gradient
 
     def sum_clipped_gradients(self, x: Tensor, y: Tensor, bound: float) -> tuple[Tensor, Tensor] | None:
         adjustments = self._lane.adjustments

@@ -16,7 +16,14 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.native import structs
-from fedsim.clients.kernels.native.arrays import Floats, Integers, allocate, get_address, locate_rows
+from fedsim.clients.kernels.native.arrays import (
+    Floats,
+    Integers,
+    allocate,
+    copy_to_aligned_tensor,
+    get_address,
+    locate_rows,
+)
 from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.library import load_library
 from fedsim.clients.kernels.native.lowering import RECURRENT, Program
@@ -101,6 +108,7 @@ class Network:
         self._frozen = {index: node.frozen for index, node in enumerate(program.nodes) if node.frozen is not None}
         self._result_shapes = [program.output_shape, *((value.channels,) for value in program.features)]
         self._rows = allocate(0)
+        self._staged: Batch | None = None
 
     @cached_property
     def gradient(self) -> Floats:
@@ -110,7 +118,8 @@ class Network:
     def load(self, weights: Floats, statistics: Floats) -> None:
         """Use these vectors, without copying them."""
         self._point(self.call, "weights", weights, self._size)
-        self._point(self.call, "statistics", statistics, self.program.statistics.size)
+        if self.program.statistics.size:
+            self._point(self.call, "statistics", statistics, self.program.statistics.size)
 
     def restrict(self, frozen: Collection[int] = frozenset(), private: Collection[int] = frozenset()) -> None:
         """Say which parameters get no gradient, and which no proximal term."""
@@ -269,6 +278,21 @@ class Network:
             first += part.size
         return results
 
+    def forward_tensor(self, x: Tensor) -> list[Tensor]:
+        """Like `forward`, for a batch with its dropout masks. A network for training runs it in one part."""
+        size = x.shape[0]
+        if self.program.vocabulary or self.program.dropouts or size > self.pass_limit:
+            batch = self.draw_masks(Batch.from_tensors(x))
+            return self.forward(*batch.split(size if self._for_training else self.pass_limit))
+        # Copying a batch to where the last one lay takes less time than describing it to the library.
+        if self._staged is None or self._staged is not self.arrays.get("batch") or self._staged.size != size:
+            self._staged = Batch(Examples(np.empty(x.shape, np.float32)), 0, size)
+            self._read(self._staged)
+        assert self.memory is not None
+        self._staged.examples.x[:] = x.numpy()
+        self._run("forward")
+        return [copy_to_aligned_tensor(rows[:size]) for rows in self.memory.results]
+
     def backward(self, errors: Sequence[Tensor | None], gradient: Floats) -> None:
         """Write the parameters' gradient, given those of the results of `forward`."""
         self._point(self.call, "gradient", gradient, self._size)
@@ -339,6 +363,7 @@ class Network:
         if self.program.vocabulary and examples.tokens_needed > self.program.vocabulary:
             raise _build_token_error(examples.tokens_needed, self.program.vocabulary)
         self._check_size(batch.size)
+        self.arrays["batch"] = None
         memory = self._reserve(batch.size)
         # Loading or sharing a frozen weight may have moved it.
         for index, weight in self._frozen.items():

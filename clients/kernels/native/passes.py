@@ -54,7 +54,9 @@ class Passes:
         finished = table.submodules
         trained = [name for name in finished if is_trained_layer(modules[name])]
         watched = {name for name in feature_layers if name is not None}
+        self._last_input = -1
         if None in feature_layers and len(trained) > 1 and isinstance(modules[trained[-1]], nn.Linear):
+            self._last_input = finished[trained[-1]][0]
             watched.add(trained[-1])
         self._cut = min((_find_start_of_head(table, name) for name in watched), default=len(table.layers))
         self._calls = [
@@ -83,7 +85,8 @@ class Passes:
         return self._record(results[0], dict(zip(self._features, results[1:], strict=True)))
 
     def _record(self, output: Tensor, values: Mapping[int, Tensor]) -> ForwardPass:
-        return ForwardPass(output, [(name, module, values.get(index)) for name, module, index in self._calls])
+        calls = [(name, module, values.get(index)) for name, module, index in self._calls]
+        return ForwardPass(output, calls, None, values.get(self._last_input))
 
     def copy_head(self, params: Tensor) -> dict[int, Tensor]:
         """Return the head's parameters by their index. They are copies, because rounding depends on alignment."""

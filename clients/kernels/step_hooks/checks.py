@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from dataclasses import dataclass
+from functools import cached_property
 from math import isfinite
 from typing import Any
 
@@ -48,14 +49,12 @@ class HookMethod:
         """Call the method. Raise PluginError if it fails."""
         try:
             return getattr(self.hook, self.name)(*arguments)
-        except (FedsimError, ExampleError, ClientTimeoutError, torch.OutOfMemoryError):
-            raise
         except Exception as error:
-            if is_allocation_error(error):
+            if isinstance(error, FedsimError | ExampleError) or is_interruption(error):
                 raise
             raise wrap_user_error(self.label, error) from error
 
-    @property
+    @cached_property
     def is_built_in(self) -> bool:
         """Whether the hook is one of fedsim's own."""
         return type(self.hook).__module__.startswith("fedsim.") and not isinstance(self.hook, PluginConfig)
@@ -108,10 +107,17 @@ class HookMethod:
         return x.detach(), y.detach()
 
 
+def is_interruption(error: Exception) -> bool:
+    """Whether time or memory has run out. That must not choose another way to compute, which rounds differently."""
+    return isinstance(error, ClientTimeoutError | torch.OutOfMemoryError) or is_allocation_error(error)
+
+
 def is_finite(tensor: Tensor) -> bool:
     """Return whether all entries are finite."""
+    if tensor.numel() <= 1:
+        return not tensor.numel() or isfinite(tensor.item())
     # The sum is much faster to compute than a test of each entry, but it can overflow.
-    return isfinite(tensor.detach().sum()) or bool(tensor.isfinite().all())
+    return isfinite(tensor.detach().sum().item()) or bool(tensor.isfinite().all())
 
 
 def find_hook_methods(hooks: tuple[tuple[ClientHooks, ClientHookInputs], ...], name: str) -> list[HookMethod]:

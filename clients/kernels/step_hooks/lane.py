@@ -15,17 +15,16 @@ from torch import Tensor, nn
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.device_arrays import get_gpu_tensor
 from fedsim.clients.kernels.data_loading import ExampleSource, create_example_source, load_client_examples
-from fedsim.clients.kernels.step_hooks.checks import HookMethod, PersonalizedHook, find_hook_methods
+from fedsim.clients.kernels.step_hooks.checks import HookMethod, PersonalizedHook, find_hook_methods, is_interruption
 from fedsim.clients.kernels.step_hooks.models import ALIGNMENT, LayerRecorder
-from fedsim.clients.training_timeout import ClientTimeoutError
 from fedsim.core import ClientData, Layout, LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.data import TargetSpec
 from fedsim.core.outputs import Outputs
+from fedsim.models.modules import torch_private
 from fedsim.models.modules.quiet_vmap import quiet_vmap
 from fedsim.plugins.randomness import get_random_generator_states
-from fedsim.system.memory_limit import is_allocation_error
 from fedsim.task import Loss
 from fedsim.task.outputs import get_outputs
 
@@ -110,6 +109,7 @@ class LaneInputs:
         self.roles = first.roles if isinstance(first, PersonalizedHook) else None
         self.report_shapes: dict[str, torch.Size] = {}
         self._tensors: dict[int, tuple[Any, Tensor]] = {}
+        self._rows: dict[int, tuple[Tensor, tuple[Tensor, ...]]] = {}
         self._unbatchable: set[str] = set()
 
     def try_vmap(self, over: str, function: Callable[..., Any], *arguments: Tensor) -> Any:
@@ -122,11 +122,8 @@ class LaneInputs:
         states = get_random_generator_states()
         try:
             result = quiet_vmap(function)(*arguments)
-        except ClientTimeoutError:
-            raise
         except Exception as error:
-            # The loop rounds differently, so the choice must not depend on the free memory.
-            if isinstance(error, torch.OutOfMemoryError) or is_allocation_error(error):
+            if is_interruption(error):
                 raise
             # A true error is raised again when the caller loops.
             result = None
@@ -147,11 +144,20 @@ class LaneInputs:
             self._tensors[id(array)] = array, self._copy_to_device(array)
         return self._tensors[id(array)][1]
 
+    def get_row(self, table: Tensor, row: int) -> Tensor:
+        """Return a client's row of one of the lane's tensors. Indexing takes as long as a hook's own operations."""
+        if id(table) not in self._rows:
+            # What `torch.func` creates must not outlive its call.
+            if torch_private.is_inside_func_transform():
+                return table[row]
+            self._rows[id(table)] = table, table.unbind()
+        return self._rows[id(table)][1][row]
+
     def holds(self, tensor: Tensor) -> bool:
         """Whether a tensor is a part of the lane's inputs, which stay the same in all steps."""
         address = tensor.untyped_storage().data_ptr()
         inputs = [self.starts, *(own for _, own in self._tensors.values())]
-        return any(own.untyped_storage().data_ptr() == address for own in inputs)
+        return any(own.untyped_storage().data_ptr() == address for own in inputs) and tensor.is_contiguous()
 
     def _copy_to_device(self, array: Any) -> Tensor:
         tensor = array if isinstance(array, Tensor) else get_gpu_tensor(array)
@@ -160,7 +166,7 @@ class LaneInputs:
             width = array.shape[1]
             rows = torch.empty((len(array), width + -width % (ALIGNMENT // 4)))[:, :width]
             return rows.copy_(torch.from_numpy(np.require(array, requirements="W")))
-        source = torch.from_numpy(np.array(array)) if tensor is None else tensor
+        source = torch.from_numpy(np.require(array, requirements="CW")) if tensor is None else tensor
         return source.to(self.runner.device, copy=True)
 
     def _holds_models(self, array: Any) -> bool:

@@ -14,6 +14,7 @@ from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from fedsim.clients.kernels.gradient_accumulation import compute_model_output
 from fedsim.core import Layout, ScenarioError
@@ -29,17 +30,23 @@ ALIGNMENT = 64
 _NAME_A_LAYER = "set the method's `feature_layer` to the name of the layer whose input they are"
 
 
-@dataclass(frozen=True)
+@dataclass
 class ForwardPass:
-    """A model's output, and the layers that computed it with their inputs, in the order in which they finished."""
+    """A model's output, and the layers that computed it with their inputs, in the order in which they finished.
+
+    `last_input` spares the search for the input of the last linear layer.
+    """
 
     output: Tensor
     calls: list[tuple[str, nn.Module, Any]]
     feature_layer: str | None = None
+    last_input: Tensor | None = None
 
     @property
     def features(self) -> Tensor:
         """The input of `feature_layer`, or of the last linear layer."""
+        if self.feature_layer is None and self.last_input is not None:
+            return self.last_input
         calls = [call for call in self.calls if self.feature_layer in (None, call[0])]
         if self.feature_layer is None:
             # The factors of an adapter finish after the layer that they adapt.
@@ -66,27 +73,31 @@ class LayerRecorder:
     def __init__(self, module: nn.Module) -> None:
         self._module = module
         self._calls: list[tuple[str, nn.Module, Any]] | None = None
+        self._names: Collection[str] | None = None
+        self._handles: list[RemovableHandle] = []
 
     @contextmanager
     def attached(self, names: Collection[str]) -> Iterator[None]:
-        """Watch the layers with parameters, and those called `names`, inside the block."""
-        layers = dict(self._module.named_modules())
+        """Watch the layers with parameters, and those called `names`, in the passes that the block records."""
+        layers = dict(self._module.named_modules()) if names else {}
         if unknown := [name for name in names if name not in layers]:
             known = ", ".join([name for name, layer in layers.items() if is_trained_layer(layer)][-8:])
             raise ScenarioError(f"feature_layer: the model has no layer {unknown[0]!r}; its last are {known}")
-        handles = [
-            layer.register_forward_hook(self._make_hook(name))
-            for name, layer in layers.items()
-            if (name in names or is_trained_layer(layer)) and not torch_private.is_torchscript(layer)
-        ]
+        self._names = names
         try:
             yield
         finally:
-            for handle in handles:
-                handle.remove()
+            self._names = None
+            while self._handles:
+                self._handles.pop().remove()
 
     def record(self, forward: Callable[[], Tensor]) -> ForwardPass:
         """Run a forward pass."""
+        # The native kernel rarely runs the module, so the layers get their hooks only now.
+        if self._names is not None and not self._handles:
+            for name, layer in self._module.named_modules():
+                if (name in self._names or is_trained_layer(layer)) and not torch_private.is_torchscript(layer):
+                    self._handles.append(layer.register_forward_hook(self._make_hook(name)))
         calls = self._calls = []
         try:
             return ForwardPass(forward(), calls)
@@ -131,8 +142,12 @@ class StepModel(Protocol):
         """Provide the model at other parameters, for passes that leave no trace."""
 
 
-class ClippingModel(ABC):
-    """A model that clips per-example gradients itself."""
+class LibraryModel(ABC):
+    """A model that computes some gradients without autograd."""
+
+    @abstractmethod
+    def differentiate_task(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
+        """Return the task's mean loss and its gradient, or None if it cannot."""
 
     @abstractmethod
     def sum_clipped_gradients(self, x: Tensor, y: Tensor, bound: float) -> tuple[Tensor, Tensor] | None:

@@ -39,13 +39,15 @@ def open_step_hooks(
         yield None
         return
     assert runner is not None, "a kernel needs a runner for TrainingAdjustments.step_hooks"
-    runner.module.to(runner.device)
+    if runner.device.type != "cpu":
+        runner.module.to(runner.device)
     hooks = LaneHooks(runner, adjustments, params, clients, round)
     methods = hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks
     layers = [name for method in methods if (name := getattr(method.hook, "feature_layer", None)) is not None]
     with ExitStack() as stack:
-        stack.enter_context(random_generators.restoring_generators(runner.device))
-        stack.enter_context(rejecting_unseeded_generators())
+        if hooks.runs_user_code:
+            stack.enter_context(random_generators.restoring_generators(runner.device))
+            stack.enter_context(rejecting_unseeded_generators())
         stack.enter_context(runner.recorder.attached(layers))
         yield hooks
 
@@ -73,7 +75,7 @@ class LaneHooks(LaneInputs):
         is_last: bool | None = None,
     ) -> Step:
         """Return a client's step, with the batch that the hooks have made."""
-        step = Step(self, row, number, lr, *batch, positions[: len(batch[0])], get_model, known_is_last=is_last)
+        step = Step(self, row, number, lr, *batch, positions[: batch[0].shape[0]], get_model, known_is_last=is_last)
         if self.batch_hooks:
             self._seed_generators(step, "batch hooks")
             step.run_batch_hooks(self.batch_hooks)

@@ -27,9 +27,9 @@ from fedsim.clients.kernels.step_hooks.clipped_gradients import (
 )
 from fedsim.clients.kernels.step_hooks.lane import LaneInputs, Positions
 from fedsim.clients.kernels.step_hooks.models import (
-    ClippingModel,
     ForwardPass,
     FunctionalModel,
+    LibraryModel,
     ModuleModel,
     StepModel,
     split_into_named_tensors,
@@ -145,14 +145,15 @@ class Step:
     def _differentiate_batch(self) -> tuple[Tensor, Tensor]:
         model = self.get_model()
         work = self.lane.runner.work
-        if not len(self.x):
+        size = self.x.shape[0]
+        if not size:
             params = model.read_params().detach()
             return params.new_zeros(()), torch.zeros_like(params)
-        if work.accumulate == 1 or len(self.x) <= work.batch_size:
+        if work.accumulate == 1 or size <= work.batch_size:
             return self._differentiate(model)
         shares = self._compute_example_shares()
         loss = gradient = shares.new_zeros(())
-        for first in range(0, len(self.x), work.batch_size):
+        for first in range(0, size, work.batch_size):
             part = slice(first, first + work.batch_size)
             part_loss, part_gradient = self._select(part)._differentiate(model)
             loss = loss + shares[part].sum() * part_loss
@@ -169,6 +170,10 @@ class Step:
         return self.copy_with(x=self.x[part], y=self.y[part], known_positions=positions)
 
     def _differentiate(self, model: StepModel) -> tuple[Tensor, Tensor]:
+        if not self.lane.loss_hooks and isinstance(model, LibraryModel):
+            found = model.differentiate_task(self.x, self.y)
+            if found is not None:
+                return found
         gradient, (loss, adjusted, reports) = model.differentiate(self._compute_objective)
         self._finish_pass(loss, [gradient], reports)
         # Inside vmap, NaN in the adjusted loss must reach the caller, which then loops to find the hook at fault.
@@ -206,7 +211,11 @@ class Step:
         return gradient if fixed is None else gradient.masked_fill(self._take_row(fixed), 0.0)
 
     def _take_row(self, table: Tensor) -> Tensor:
-        return table[self.row] if isinstance(self.row, int) else table.index_select(0, self.row[None])[0]
+        return (
+            self.lane.get_row(table, self.row)
+            if isinstance(self.row, int)
+            else table.index_select(0, self.row[None])[0]
+        )
 
     def _get_single_row(self) -> int:
         if not isinstance(self.row, int):
@@ -393,7 +402,7 @@ class Step:
         if not len(self.x):
             return torch.zeros_like(self.params)
         model = self.get_model()
-        if isinstance(model, ClippingModel) and (found := model.sum_clipped_gradients(self.x, self.y, bound)):
+        if isinstance(model, LibraryModel) and (found := model.sum_clipped_gradients(self.x, self.y, bound)):
             self.losses.append(found[0])
             return found[1]
         total = self._sum_clipped_by_layer(bound)

@@ -58,7 +58,12 @@ def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *
     if work.kernel == "auto" and is_new and has_portable_build():
         return replace(work, kernel="torch")
     layers = tuple(hook.feature_layer for hook in hooks if hasattr(hook, "feature_layer"))
-    return replace(work, feature_layers=layers, has_plain_steps=not _acts_on_each_step(scenario, hooks))
+    return replace(
+        work,
+        feature_layers=layers,
+        has_plain_steps=not _acts_on_each_step(scenario, hooks),
+        has_gradient_hooks=any(overrides(hook, "adjust_loss", "adjust_gradient") for hook in hooks),
+    )
 
 
 def _acts_on_each_step(scenario: Scenario, hooks: tuple[ClientHooks, ...]) -> bool:

@@ -88,6 +88,7 @@ TorchScriptError: type[Exception] = _find("torch.jit:Error", ValueError)
 """What a TorchScript module raises in place of a layer's ValueError."""
 _ScriptModule = _find("torch.jit:ScriptModule")
 
+_ONE = torch.ones((), dtype=torch.float32, device="cpu")
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 
 
@@ -171,6 +172,17 @@ def compute_gradients(loss: Tensor, weights: Sequence[Tensor]) -> Sequence[Tenso
     return torch.autograd.graph._engine_run_backward(
         (loss,), (torch.ones_like(loss),), False, False, tuple(weights), True, accumulate_grad=False
     )
+
+
+def differentiate_cross_entropy(logits: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the mean cross-entropy of logits (batch, classes) and its gradient, as autograd does but faster."""
+    aten = torch.ops.aten
+    logs = logits.log_softmax(1)
+    # No class weights, the mean, and the default `ignore_index`.
+    options = None, 1, -100
+    loss, count = aten.nll_loss_forward.default(logs, y, *options)
+    error = aten.nll_loss_backward.default(_ONE, logs, y, *options, count)
+    return loss, aten._log_softmax_backward_data.default(error, logs, 1, logs.dtype)
 
 
 def is_transformed(x: Tensor) -> bool:

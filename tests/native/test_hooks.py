@@ -1,0 +1,52 @@
+"""Step hooks around the library's passes: which way they take, and that a client depends on no other."""
+
+import numpy as np
+import pytest
+import torch
+
+from fedsim.clients.kernels.native.model import NativeModel
+from fedsim.clients.training import Trainer
+from fedsim.core import LocalTrainingConfig
+from fedsim.models.mlp import Mlp
+from tests.clients.fakes import collect, ragged
+from tests.clients.step_hooks import Moon, Sam, plain_loop, with_hooks
+from tests.clients.test_step_hooks import COUNTS, EVERYONE, FAULTS, make_hook, train
+
+DATA = ragged((6,), COUNTS)
+
+
+@pytest.fixture(scope="module")
+def trainer():
+    work = LocalTrainingConfig(local_epochs=2, batch_size=5, lr=0.05, momentum=0.5, kernel="native")
+    return Trainer(Mlp(hidden=(8,)), work, DATA, seed=7)
+
+
+@pytest.mark.parametrize(("moon", "sam"), [(True, False), (False, True), (True, True)])
+def test_a_users_hook_needs_no_graph_of_the_layers_and_agrees_with_a_plain_loop(moon, sam, trainer, monkeypatch):
+    monkeypatch.delattr(NativeModel, "differentiate")
+    hooks = [hook for hook, is_used in [(Moon(), moon), (Sam(), sam)] if is_used]
+    expected = plain_loop(trainer, DATA, 1, moon=moon, sam=sam)[0]
+    np.testing.assert_allclose(train(trainer, *hooks).deltas[1], expected, atol=2e-6)
+
+
+def penalize_some(self, step, loss):
+    if step.client % 2 == 0 or step.number < 2:
+        return loss
+    (slope,) = torch.autograd.grad(loss, step.features, create_graph=True, allow_unused=True)
+    return loss + slope.square().sum()
+
+
+def test_a_client_has_the_same_bits_alone_even_if_others_need_the_graph(trainer):
+    adjust = with_hooks(trainer, Moon(), make_hook(adjust_loss=penalize_some))
+    together = collect(trainer, EVERYONE, build_adjustments=adjust).deltas
+    for client in EVERYONE[::-1]:
+        alone = collect(trainer, np.array([client]), build_adjustments=adjust).deltas
+        assert alone.tobytes() == together[client].tobytes()
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_names_the_hooks_line(fault, trainer):
+    name, method, kind = FAULTS[fault]
+    with pytest.raises(kind) as caught:
+        train(trainer, make_hook(**{name: method}))
+    assert f"{method.__code__.co_filename}:{method.__code__.co_firstlineno}" in str(caught.value)
