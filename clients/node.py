@@ -105,11 +105,6 @@ class Node:
         """The lanes that other hosts have trained for the request that this node is answering."""
 
     @property
-    def stored_update_memory(self) -> Memory | None:
-        """The clients' last updates, or None if they are not stored."""
-        return self.store.memories.get(DELTA)
-
-    @property
     def evaluator(self) -> Evaluator:
         """The evaluator of this process."""
         assert self._evaluator is not None, "evaluation needs a node that was created with an evaluator"

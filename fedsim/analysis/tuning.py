@@ -276,11 +276,6 @@ class GridSearchResults:
         name = self._get_title()
         return name if self.validation_fraction is None else name.replace("test ", "validation ")
 
-    @property
-    def summary_lines(self) -> list[str]:
-        """Lines of text that give the hyperparameters picked for each method, and the keys that were not tuned."""
-        return summarize_tuning(self, {})
-
     def as_table(self) -> Table:
         """Return a table with the validation score of every combination of hyperparameters that was tried."""
         keys = list(self.axes)
@@ -385,7 +380,7 @@ def chart_tuning(name: str, tuning: GridSearchResults, label: str) -> TileMap:
 
 
 def summarize_tuning(tuning: GridSearchResults, names: Mapping[str, str], without: Container[str] = ()) -> list[str]:
-    """Return the `summary_lines`, with the methods' `names` in place of their labels."""
+    """Return lines with the values picked for each method, under its name, and the keys that were not tuned."""
     lines = []
     for label, point in tuning.best_settings_by_method.items():
         if label in without:

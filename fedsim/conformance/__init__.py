@@ -55,8 +55,6 @@ RULE_CHECKS: tuple[RuleCheck, ...] = (
     check_scale_equivariance,
 )
 """The checks for every aggregation rule."""
-CORRECTION_CHECKS: tuple[RuleCheck, ...] = (check_first_round_uncorrected, check_running_means, check_reaches_optimum)
-"""The checks for a drift correction, including exact convergence whether or not the correction claims it."""
 CORRECTION_CLAIM_CHECKS: tuple[RuleCheck, ...] = (
     check_first_round_uncorrected,
     check_running_means,

@@ -871,8 +871,6 @@ def join_partial_replies(reply: Vector, later: Vector) -> Vector:
 
 
 Statistics = Mapping[str, float]
-NO_STATISTICS: Statistics = {}
-"""Empty statistics. Adding them to other statistics changes nothing."""
 
 
 def add_training_statistics(one: Statistics, other: Statistics) -> dict[str, float]:

@@ -16,6 +16,6 @@ from fedsim.metrics.events import (
     new_run_id,
 )
 from fedsim.metrics.metric import FACTS, Fact, Metric, Round
-from fedsim.metrics.registry import METRICS, higher_is_better, list_csv_columns, register
+from fedsim.metrics.registry import METRICS, higher_is_better, register
 
 __all__ = ["Metric", "register"]

@@ -6,7 +6,6 @@ asks their catalog instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from math import inf
 
 from fedsim.metrics.catalog import MetricCatalog, format_title, get_process_catalog
@@ -20,15 +19,6 @@ from fedsim.task.metrics import configured_metrics
 MAIN_METRICS = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 """The main metrics of a run, most important first. Summaries show the first one reported, or all if space allows."""
 _LOSSES = ("train_loss", "test_loss", "node_loss_mean", "cluster_loss", "domain_loss")
-
-
-def find_metric(name: str) -> Metric:
-    """Return the definition of a metric, whose name may end in a `.tag`. Raise AssertionError if it is unknown.
-
-    >>> find_metric("probe_variance.fedvarp").unit
-    'norm^2'
-    """
-    return get_process_catalog().require(name)
 
 
 def get_metric_definition(name: str) -> Metric | None:
@@ -146,30 +136,6 @@ def check_target_in_metric_range(name: str, target: float, catalog: MetricCatalo
     if target < low:
         return f"{name} is never below 0, so it never reaches {target:g}"
     return None
-
-
-def list_csv_columns(names: Iterable[str]) -> tuple[str, ...]:
-    """Return the header of rounds.csv for a run that reports the given metrics.
-
-    Parameters
-    ----------
-    names : the reported metric names. Metrics without a column are skipped, such as those that have several
-        values per round.
-
-    Returns
-    -------
-    The column names: `round` first, then the metrics in the order in which they were registered.
-
-    Raises
-    ------
-    AssertionError : a name is not a registered metric.
-
-    Examples
-    --------
-    >>> list_csv_columns(["test_loss", "cohort_size", "probe_variance.fedvarp"])
-    ('round', 'cohort_size', 'test_loss')
-    """
-    return get_process_catalog().list_columns(names)
 
 
 def describe_if_higher_or_lower_is_better(name: str, metric: Metric | None = None) -> str:

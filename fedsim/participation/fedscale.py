@@ -43,22 +43,8 @@ def is_pickled(path: Path) -> bool:
         return False
 
 
-def read_availability_windows(
-    path: Path, world: EnvironmentInfo | None = None, ids: ClientIds | None = None
-) -> tuple[Ids, Vector, Vector, Vector]:
-    """Read the time windows in which devices are available from FedScale's `client_behave_trace` file.
-
-    By default, each device becomes one client.
-
-    Returns
-    -------
-    Four arrays. The first three give each window's client ID, start time and end time (exclusive). The fourth gives
-    each client's period, which is the time after which its windows repeat.
-    """
-    return _convert_windows(path, _read_device_entries(path, world, ids))
-
-
 def _convert_windows(path: Path, entries: Entries) -> tuple[Ids, Vector, Vector, Vector]:
+    """Return each window's device, start and exclusive end, and the period after which each device repeats."""
     starts = []
     ends = []
     lengths = np.ones(len(entries))
@@ -105,7 +91,8 @@ def _build_log(path: Path, content: str, chosen: tuple[int, ...] | None) -> Devi
 
 def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: ClientIds | None = None) -> list[Vector]:
     """Read each client's steps, uploaded bytes and downloaded bytes per second from FedScale's device file."""
-    entries = _read_device_entries(path, world, ids)
+    devices = _load_entries(path, hash_file(path))
+    entries = [devices[index] for index in _choose_devices(path, devices, world, ids)]
     capacities = np.ones((len(entries), 2))
     problems = []
     for client, (name, device) in enumerate(entries):
@@ -119,11 +106,6 @@ def read_speeds(path: Path, world: EnvironmentInfo, batch_size: int, ids: Client
     steps = 1000.0 / (FORWARD_PASSES_PER_STEP * batch_size * capacities[:, 0])
     bandwidth = capacities[:, 1] * 1024 / 8
     return [steps, bandwidth, bandwidth.copy()]
-
-
-def _read_device_entries(path: Path, world: EnvironmentInfo | None, ids: ClientIds | None) -> Entries:
-    entries = _load_entries(path, hash_file(path))
-    return entries if world is None else [entries[index] for index in _choose_devices(path, entries, world, ids)]
 
 
 # A run has a file of availability and one of speeds.

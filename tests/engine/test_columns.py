@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 import fedsim
-from fedsim.metrics.registry import METRICS, find_metric
+from fedsim.metrics.catalog import get_process_catalog
+from fedsim.metrics.registry import METRICS
 
 DIGITS: dict[str, Any] = {
     "name": "columns",
@@ -50,7 +51,7 @@ def test_csv_columns_match_reported_metrics(case: str, tmp_path: Path) -> None:
         rows = list(csv.DictReader(file))
     filled = {name for row in rows for name, value in row.items() if value}
     assert set(rows[0]) == filled
-    reported = {name for name in run.rounds["metric"].unique() if find_metric(name).column}
+    reported = {name for name in run.rounds["metric"].unique() if get_process_catalog().require(name).column}
     assert reported == filled - {"round"}
 
 

@@ -14,7 +14,7 @@ import pytest
 import fedsim
 from fedsim.cli import main
 from fedsim.engine.run.run import resume
-from fedsim.metrics.registry import find_metric
+from fedsim.metrics.catalog import get_process_catalog
 from fedsim.store.database import Store
 from fedsim.system.signals import Stopped
 from tests.engine.matrix import full_except
@@ -53,7 +53,7 @@ def stored(folder: Path) -> tuple[Any, ...]:
         (row,) = store.runs()
         vectors = store.vectors(row.run, "participants", last=5)
         held = {round: vector.tolist() for round, vector in vectors.items()}
-        values = [(*one[1:],) for one in store.values() if find_metric(one[2]).reproducible]
+        values = [(*one[1:],) for one in store.values() if get_process_catalog().require(one[2]).reproducible]
         return row.status, row.rounds, row.round, row.scenario, values, held
 
 

@@ -10,7 +10,7 @@ import pytest
 from fedsim.analysis.frames import COLUMNS, load, load_run, load_runs, read_rounds_csv
 from fedsim.analysis.run_result import RunResult
 from fedsim.core import ScenarioError
-from fedsim.metrics import list_csv_columns
+from fedsim.metrics.catalog import get_process_catalog
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 from fedsim.store.database import Store
 from tests.metrics.conftest import done, started
@@ -32,7 +32,7 @@ def home(tmp_path: Path) -> Path:
         )
     about = {"run": "a1", "name": "one", "strategy": "fedavg", "seed": 1, "store": str(tmp_path / "runs/fedsim.db")}
     (folder / "summary.json").write_text(json.dumps(about))
-    with RoundsCsvWriter(folder / "rounds.csv", list_csv_columns(["train_loss", "test_loss"])) as csv:
+    with RoundsCsvWriter(folder / "rounds.csv", get_process_catalog().list_columns(["train_loss", "test_loss"])) as csv:
         for r in (1, 2, 3):
             csv.add(r, {"train_loss": 1.0 / r})
     return tmp_path / "runs"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedsim.metrics import METRICS, Metric, list_csv_columns, register
-from fedsim.metrics.registry import find_metric
+from fedsim.metrics import METRICS, Metric, register
+from fedsim.metrics.catalog import get_process_catalog
 
 
 def test_duplicate_registration_is_rejected() -> None:
@@ -26,18 +26,18 @@ def test_suffix_s_is_reserved_for_seconds(name: str, unit: str) -> None:
 @pytest.mark.parametrize("name", ["los", "train_loss.fedavg", "probe_variance", "nothing.fedavg"])
 def test_unregistered_name_is_rejected(name: str) -> None:
     with pytest.raises(AssertionError, match=name):
-        find_metric(name)
+        get_process_catalog().require(name)
 
 
 def test_tagged_name_resolves_to_its_metric() -> None:
-    assert find_metric("probe_variance.fedstale(beta=0.5)") is METRICS["probe_variance"]
+    assert get_process_catalog().require("probe_variance.fedstale(beta=0.5)") is METRICS["probe_variance"]
 
 
 def test_columns_start_with_round_in_a_fixed_order() -> None:
-    assert list_csv_columns(["round_s", "test_loss", "cohort_size"]) == list_csv_columns(
-        ["cohort_size", "round_s", "test_loss"]
-    )
-    assert list_csv_columns([])[0] == "round"
+    assert get_process_catalog().list_columns(
+        ["round_s", "test_loss", "cohort_size"]
+    ) == get_process_catalog().list_columns(["cohort_size", "round_s", "test_loss"])
+    assert get_process_catalog().list_columns([])[0] == "round"
 
 
 def test_every_metric_has_a_meaning_and_a_unit() -> None:

@@ -8,10 +8,10 @@ from typing import Protocol
 import pytest
 
 from fedsim.core import DiskError
-from fedsim.metrics import list_csv_columns
+from fedsim.metrics.catalog import get_process_catalog
 from fedsim.run_folder.formats.rounds import RoundsCsvWriter
 
-COLUMNS = list_csv_columns(["cohort_size", "train_loss", "test_loss"])
+COLUMNS = get_process_catalog().list_columns(["cohort_size", "train_loss", "test_loss"])
 
 
 @pytest.fixture

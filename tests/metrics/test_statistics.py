@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.core.aggregation_requests import NO_STATISTICS, add_training_statistics, sum_statistics_exactly
+from fedsim.core.aggregation_requests import add_training_statistics, sum_statistics_exactly
 from fedsim.engine.round.metrics import compute_update_variance
 
 pytestmark = pytest.mark.slow
@@ -29,7 +29,7 @@ def test_addition_is_commutative(a: dict[str, float], b: dict[str, float]) -> No
 
 @given(any_floats)
 def test_empty_statistics_are_the_identity(a: dict[str, float]) -> None:
-    assert add_training_statistics(a, NO_STATISTICS) == a == add_training_statistics(NO_STATISTICS, a)
+    assert add_training_statistics(a, {}) == a == add_training_statistics({}, a)
 
 
 @given(any_floats, any_floats)

@@ -12,9 +12,9 @@ import yaml
 
 import fedsim
 from fedsim.conformance import (
-    CORRECTION_CHECKS,
     RULE_CHECKS,
     QuadraticProblem,
+    check_first_round_uncorrected,
     check_reaches_optimum,
     check_running_means,
     simulate,
@@ -38,6 +38,8 @@ from fedsim.strategies.mifa import MIFA
 
 from .cases import mark_full_except
 from .through_yaml import TWO, run_trajectory
+
+LAWS = (check_first_round_uncorrected, check_running_means)
 
 
 def from_text(text: str, rounds: int) -> Any:
@@ -203,7 +205,7 @@ FAULTS: dict[str, tuple[Correction, set[str]]] = {
 @pytest.mark.slow
 def test_wrong_scaffold_fails_the_expected_checks(fault: str) -> None:
     correction, broken = FAULTS[fault]
-    verdicts = [law(FedAvg(correction=correction)) for law in CORRECTION_CHECKS]
+    verdicts = [law(FedAvg(correction=correction)) for law in (*LAWS, check_reaches_optimum)]
     assert {verdict.name for verdict in verdicts if not verdict.holds} == broken
 
 
@@ -231,7 +233,7 @@ COMPOSED: dict[str, Rule] = {
 @pytest.mark.slow
 def test_rule_with_correction_passes_the_conformance_checks(rule: Rule) -> None:
     assert [verdict for law in RULE_CHECKS if not (verdict := law(rule)).holds] == []
-    assert [verdict for law in CORRECTION_CHECKS[:2] if not (verdict := law(rule)).holds] == []
+    assert [verdict for law in LAWS if not (verdict := law(rule)).holds] == []
 
 
 ZERO_STRENGTH: dict[str, Correction] = {

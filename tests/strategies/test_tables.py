@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import Rule
+from fedsim.core.aggregation_requests import DELTA
 from fedsim.strategies import participation_intervals
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
@@ -50,8 +51,8 @@ def test_each_client_stores_its_last_update() -> None:
     held = {
         client: float(row[0])
         for node in grid.nodes
-        if node.stored_update_memory is not None
-        for client, row in node.stored_update_memory.items()
+        if DELTA in node.store.memories
+        for client, row in node.store.memories[DELTA].items()
     }
     assert held == {0: 0.0, 1: -3.0, 2: -12.0}
 

@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult
+from fedsim.analysis.tuning import GridSearchResults, TuningCandidateResult, summarize_tuning
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import EarlyStoppingConfig, from_dict
@@ -130,7 +130,7 @@ def test_diverged_value_ranks_last_and_ties_go_to_the_first() -> None:
     assert found.best_settings_by_method["a"].values == {"x": 2}
     assert found.describe_candidate_selection(found.best_settings_by_method["a"]) == "picked"
     lost = GridSearchResults("test_loss", 0.2, {"x": (1,)}, (7, 8), cells[:1])
-    assert lost.summary_lines == ["picked for a: x=1 (although every setting had an unfinished run)"]
+    assert summarize_tuning(lost, {}) == ["picked for a: x=1 (although every setting had an unfinished run)"]
 
 
 @pytest.mark.slow

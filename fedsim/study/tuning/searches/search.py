@@ -58,9 +58,9 @@ class Search(Protocol):
         return estimate_margin(scores, choice, space.list_near, scale.perfect)
 
     @staticmethod
-    def mark(space: Space, scores: Scores, choice: Point, more_edges: Sequence[int] = ()) -> Conclusion:
+    def mark(space: Space, scores: Scores, choice: Point) -> Conclusion:
         """Return a choice with its marks."""
-        edge_axes = sorted({*more_edges, *find_edge_axes(space, scores, choice)})
+        edge_axes = sorted(find_edge_axes(space, scores, choice))
         open_axes = sorted({*edge_axes, *find_open_axes(space, scores, choice)})
         is_bracketed = not open_axes and all(map(isfinite, scores[choice]))
         untried = find_untried_steps(space, scores, choice) if is_bracketed else ()
