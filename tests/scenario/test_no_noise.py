@@ -60,3 +60,11 @@ def test_full_participation_has_no_line_about_the_label_shift(tmp_path):
         rows = [line for line in text.splitlines() if "true p" in line and "probabilities" not in line]
         assert rows
         assert all("FedStale" in row for row in rows)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_a_tuned_study_says_nothing_of_probabilities_that_nobody_was_given(tmp_path):
+    scenario = BASE | {"tune": {"grid": {"client.lr": [0.1, 0.2]}, "seeds": 1}}
+    study = fedsim.compare(scenario, ["fedavg", "fedau"], seeds=1, parallel=1, out=tmp_path / "study")
+    assert "true p" not in str(study) + (study.folder / "table.md").read_text()

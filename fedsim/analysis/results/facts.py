@@ -45,7 +45,6 @@ from fedsim.privacy.description import describe_units_of_epsilon
 GENERAL = ""
 NOT_TUNED = "Not tuned. For a fair comparison, add `tune: auto` to the scenario."
 MARGIN = "Tuning margin: what more tuning could gain. A method is beaten only if it trails by more."
-_NO_ORACLE = "No method was given the true probabilities of participation."
 UNKNOWN = "unknown"
 ZERO_GAP = (
     "a gap of 0 means that the last `spectral_window` rounds did not connect all clients, for example because one was "
@@ -388,9 +387,6 @@ def rank_notes(settings: Settings, metric: str) -> tuple[list[str], list[str]]:
     major += sorted(_describe_study(settings), key=lambda note: any(kind.words in note for kind in SHORTFALLS))
     major += _summarize_never_predicted(settings)
     minor = _word_caveats(settings, _DESCRIPTIONS, [metric, GENERAL])
-    if _NO_ORACLE in major:
-        major.remove(_NO_ORACLE)
-        minor.append(_NO_ORACLE)
     return major, minor
 
 
@@ -457,5 +453,3 @@ def _describe_study(settings: Settings) -> Iterator[str]:
         yield NOT_TUNED
     if told := dict.fromkeys(name for name, preparation in prepared if preparation.knows_probabilities):
         yield f"These methods were given the true probabilities of participation: {', '.join(told)}."
-    elif is_tuned:
-        yield _NO_ORACLE
