@@ -36,4 +36,4 @@ def test_checkpoint_array_names_are_stable(tmp_path: Path) -> None:
     execute_run(from_dict(scenario), out=tmp_path / "run")
     with np.load(tmp_path / "run" / "checkpoints" / "round-00000002" / "state.npz") as saved:
         names = {f"{prefix}.{name}" for prefix, names in NAMES.items() for name in names}
-        assert set(saved.files) == {*names, OUTLINE, "plain_weights"}
+        assert set(saved.files) == {*names, OUTLINE, "plain_weights", "uploads"}

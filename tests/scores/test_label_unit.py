@@ -28,6 +28,9 @@ from fedsim.core import EvaluationHook, Examples
 def late(output, y):
     return (y > 150).double()
 
+def rmse(output, y):
+    return y
+
 def error(output, y):
     return (output - y).abs()
 
@@ -157,6 +160,11 @@ def test_a_hook_scores_in_the_labels_unit_where_that_is_known(test_rows, normali
     assert run.final["test_rmse"] == pytest.approx(first if normalize == "channel" else -1, rel=1e-5)
 
 
+def test_a_users_metric_keeps_the_name_rmse(test_rows):
+    run = train(regress(task={"metrics": ["./mine.py:rmse"]}))
+    assert run.final["test_rmse"] == pytest.approx(test_rows.y.mean())
+
+
 def test_the_unit_is_part_of_the_hash_and_needs_a_scaled_label():
     hashes = [scenario_hash(from_dict(regress({"scale_scores": one}))) for one in (None, False, True)]
     assert hashes[0] == hashes[1] != hashes[2]
@@ -177,6 +185,7 @@ def test_a_stored_run_keeps_its_unit_and_is_not_ranked_against_a_new_one(monkeyp
     both = fedsim.table([old.folder, new.folder], rows="data.scale_scores", metric="test_mae")
     assert both["test_mae", "best"].tolist() == [False, False]
     assert "partly in standard deviations" in both.attrs["notes"][0]
+    assert "*" not in fedsim.figure([old.folder, new.folder], target="test_mae=100").get_label()
     resumed = fedsim.resume(shutil.copytree(old.folder, "runs/longer"), rounds=old.summary["rounds"] + 2)
     assert resumed.final["test_mse"] == pytest.approx(resumed.final["test_loss"])
     assert "in standard deviations" in fedsim.table(resumed.folder, metric="test_mae", format="text")

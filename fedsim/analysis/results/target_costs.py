@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from fedsim.analysis.results.definitions import find_mixed_definitions
 from fedsim.analysis.results.facts import Settings
 from fedsim.analysis.results.grouped import Results, reduce_curve
 from fedsim.analysis.results.methods import Method
@@ -152,9 +153,15 @@ class TargetCosts:
 
     def is_unbeaten(self, row: CostRow) -> bool:
         """Return whether a row is on the Pareto front of time and bytes, and under `within` of the final score."""
+        if self._has_mixed_definitions:
+            return False
         own = self._list_criteria(row)
         others = {*map(self._list_criteria, self.rows)} - {own}
         return all(map(isfinite, own)) and not any(all(map(le, other, own)) for other in others)
+
+    @cached_property
+    def _has_mixed_definitions(self) -> bool:
+        return bool(find_mixed_definitions(self.runs.runs, self.target.metric))
 
     def _list_criteria(self, row: CostRow) -> tuple[float, float, float]:
         shortfall = -row.final if self.is_upward else row.final

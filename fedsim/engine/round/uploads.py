@@ -31,5 +31,5 @@ class ReportUploads(RoundFeature):
             return
         np.add.at(state.uploads, *self.loop.uploads)
         if record.is_evaluated:
-            record.values[MEDIAN_UPLOAD] = float(np.median(state.uploads))
-            record.values[BUSIEST_UPLOAD] = float(state.uploads.max())
+            totals = {MEDIAN_UPLOAD: float(np.median(state.uploads)), BUSIEST_UPLOAD: float(state.uploads.max())}
+            record.values |= self.loop.plugin_metrics.drop_replaced(totals)
