@@ -120,14 +120,19 @@ def test_a_killed_migration_loses_nothing(is_between_files, unpack, monkeypatch)
 @pytest.mark.parametrize("release", full_except(VERSIONS, VERSIONS[0]))
 def test_a_stored_run_verifies_and_branches_as_it_resumes(release, unpack, caplog):
     unpack(release)
-    # Before release 0.6, clients sent no norms for the sampling variance.
-    assert [line for line in verify(RUN).differences if "wire_bytes" not in line] == []
+    assert verify(RUN).differences == ()
     child = fedsim.branch(RUN, rounds=MORE_ROUNDS, out="child")
     resumed = fedsim.resume(RUN, rounds=MORE_ROUNDS)
     for key in ("params_sha256", "trained_by"):
         assert child.summary[key] == resumed.summary[key]
     assert caplog.text.count(f"fedsim {release} trained rounds 1 to {ROUNDS}") == 2
     assert verify("child").differences == verify(RUN).differences == ()
+
+
+def test_a_run_on_a_log_verifies_without_its_guessed_variance(unpack):
+    folder = unpack("0.12") / "runs/minutes"
+    assert fedsim.open_run(folder).summary["sampling_variance"]["unreliable"]
+    assert verify(folder).differences == ()
 
 
 def test_verify_names_the_release_as_a_possible_cause(unpack):

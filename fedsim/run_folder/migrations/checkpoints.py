@@ -146,6 +146,11 @@ def list_incomparable_arrays(arrays: Arrays) -> set[str]:
     return {OUTLINE} if OUTLINE in arrays else {"early_stopping.sent_bytes", "early_stopping.virtual_s"}
 
 
+def list_incomparable_metrics(*, has_estimate: bool) -> set[str]:
+    """Up to release 0.12, a run without a sampling design guessed its variance, and its hosts sent sums for that."""
+    return {"wire_bytes"} if has_estimate else {"wire_bytes", "sampling_variance"}
+
+
 def list_gossip_node_files(names: Mapping[str, Any]) -> list[str]:
     """Return the files in which releases up to 0.3 saved the whole state of a gossip node."""
     return [name for name in names if re.fullmatch(r"node-\d+\.npz", name)]

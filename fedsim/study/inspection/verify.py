@@ -41,7 +41,7 @@ from fedsim.run_folder.copies import copy_rounds
 from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client_models, have_same_client_models
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.migrations.checkpoints import list_incomparable_arrays
+from fedsim.run_folder.migrations.checkpoints import list_incomparable_arrays, list_incomparable_metrics
 from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run, require_passwords
@@ -182,8 +182,10 @@ def _rerun_rounds_and_compare(
         others = past.metadata.list_other_releases(first.round, last.round)
         if last.checkpoint is not None:
             last = replace(last, checkpoint=last.checkpoint.migrate_nodes(experiment.client_state))
+        has_estimate = not isinstance(experiment.sampling_variance, str)
+        ignored = list_incomparable_metrics(has_estimate=has_estimate) if others else set()
         result = _compare_original_and_repeat(
-            first, last, new_summary, folder, out, session.catalog, has_old_format=bool(others)
+            first, last, new_summary, folder, out, session.catalog, ignored, has_old_format=bool(others)
         )
         machine = last.checkpoint.manifest.versions if last.checkpoint else summary.get("machine", {})
         result = excuse_other_branch(result, mkl_branches, get_driver_branch(machine))
@@ -275,6 +277,7 @@ def _compare_original_and_repeat(
     folder: Path,
     out: Path,
     catalog: MetricCatalog,
+    ignored: set[str],
     *,
     has_old_format: bool,
 ) -> ReproducibilityCheckResult:
@@ -292,7 +295,7 @@ def _compare_original_and_repeat(
             run,
             summary["scenario_hash"],
         )
-        differences += _diff_checkpoints(last.checkpoint, repeated, has_old_format=has_old_format)
+        differences += _diff_checkpoints(last.checkpoint, repeated, ignored, has_old_format=has_old_format)
     if last.params_sha256 is not None:
         differences += diff_params(folder, out)
     if (
@@ -303,11 +306,13 @@ def _compare_original_and_repeat(
         compared.append("the clients' models")
         if not have_same_client_models(folder, out):
             differences.append(f"{CLIENT_MODELS_FILE}: the clients' models differ")
-    lines = list(_diff_round_metrics(folder, out, first.round, last.round, catalog, has_old_format=has_old_format))
+    lines = _diff_round_metrics(folder, out, first.round, last.round, catalog, ignored, has_old_format=has_old_format)
     return ReproducibilityCheckResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
-def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, has_old_format: bool) -> Iterator[str]:
+def _diff_checkpoints(
+    before: VerifiedCheckpoint, now: VerifiedCheckpoint, ignored: set[str], *, has_old_format: bool
+) -> Iterator[str]:
     """Yield a message for each client state file and each server state array that differs between two checkpoints."""
     for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE_FILE}):
         old_file = before.manifest.files.get(name)
@@ -323,6 +328,8 @@ def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, ha
         return
     # The state may gain fields between releases, so an old checkpoint is compared on the arrays that it has.
     for name in sorted({*stored, *(() if has_old_format else computed)} - list_incomparable_arrays(stored)):
+        if name.startswith(tuple(f"progress.server.steps.{metric}" for metric in ignored)):
+            continue
         if name not in stored or name not in computed:
             problem = "missing from the saved run" if name in computed else "missing from the repeated run"
             yield f"{checkpoint.STATE_FILE} of the checkpoint: {name} is {problem}"
@@ -364,6 +371,7 @@ def _diff_round_metrics(
     first: int,
     last: int,
     catalog: MetricCatalog,
+    ignored: set[str],
     *,
     has_old_format: bool,
 ) -> Iterator[str]:
@@ -380,7 +388,7 @@ def _diff_round_metrics(
         names = left if has_old_format and left else {**left, **right}
         for name in (name for name in names if _is_reproducible(name, catalog, has_old_format=has_old_format)):
             values = left.get(name, ""), right.get(name, "")
-            if values[0] != values[1]:
+            if values[0] != values[1] and name not in ignored:
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
 
 
