@@ -234,3 +234,12 @@ def test_a_phone_shows_each_name_and_whole_numbers(study, site, page, shoot):
     open_comparison(page, site, study, "test_loss")
     expect(page.locator("#results td.num").first).to_contain_text("±")
     assert page.evaluate(CUT_CELLS) == []
+
+
+@pytest.mark.browser
+def test_a_phone_shows_the_whole_numbers_of_a_studys_page(study, page):
+    page.goto("about:blank")
+    page.set_viewport_size(PHONE)
+    page.set_content((study.folder / "comparison.html").read_text())
+    expect(page.locator(".part td").first).to_have_attribute("data-label", "mean")
+    assert page.evaluate(CUT_CELLS.replace("td.num", "td")) == []

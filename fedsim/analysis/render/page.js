@@ -26,6 +26,12 @@ function tooltipText(plot, event) {
 }
 
 addEventListener("DOMContentLoaded", () => {
+  // On a phone, a wide table lists each row's cells below each other, so that no number is cut.
+  for (const table of document.querySelectorAll(".part table")) {
+    const headings = table.tHead.rows[0].cells;
+    table.classList.toggle("stacks", headings.length > 2);
+    for (const cell of table.querySelectorAll("td")) cell.dataset.label = headings[cell.cellIndex].textContent;
+  }
   const tooltip = document.getElementById("tooltip");
   for (const plot of document.querySelectorAll(".plot")) {
     plot.addEventListener("pointermove", (event) => {
