@@ -134,7 +134,7 @@ def time_scoring(folder: Path) -> None:
     for label, clients in (("test set only", None), ("all clients", "all")):
         times: list[float] = []
         fedsim.run(
-            scenario | {"evaluate": {"every": 1, "clients": clients}},
+            scenario | {"evaluate": {"every": 1, "clients": clients, "on_training_examples": True}},
             out=folder / label,
             callbacks=lambda *_, times=times: times.append(process_time()),
         )

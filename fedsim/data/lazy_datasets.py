@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fedsim.core import FedsimError
+from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.data.lazy import Array, ExampleError, create_row_number_placeholders
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.dataset_to_arrays import (
@@ -33,6 +34,7 @@ from fedsim.plugins.reference import TransferredSourceCode, build_plugin_ref_fro
 
 log = logging.getLogger(__name__)
 
+_SEARCHED_ROWS = 10_000
 _MAX_SILENT_SCAN = 1000
 """fedsim warns if it must read more than this many items of a dataset only to find their targets."""
 
@@ -220,10 +222,22 @@ def _add_huggingface_dataset(
                 "`features`"
             )
         rows.names = first.names
+    elif columns.features is None and len(rows.names) > 1 and not rows.transformed:
+        _reject_revealing_columns(table, rows.names, str(columns.label))
     wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))
     read = table.with_format("numpy").select_columns(wanted)[:]
     arrays = reader.add_dataset(rows, np.asarray(read[columns.label]))
     return arrays if client is None else arrays | {client_column or CLIENT_ID_ARRAY: np.asarray(read[client])}
+
+
+def _reject_revealing_columns(table: Any, names: list[str], label: str) -> None:
+    """The first rows are no proof, so the user decides whether such a column is left out."""
+    from fedsim.data.reading.revealed_labels import find_revealing_columns
+
+    head = table.with_format("numpy").select_columns([*names, label])[:_SEARCHED_ROWS]
+    columns = {name: np.asarray(head[name], np.float64) for name in names}
+    for name, reason in find_revealing_columns(columns, np.asarray(head[label]), label).items():
+        refuse_new_run(f"data.features: {name!r} ({reason}) could reveal the label; list the columns to use")
 
 
 def _add_torch_dataset(

@@ -180,26 +180,20 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
 
 def _leave_out_revealing_columns(examples: DatasetArrays, label: str | None) -> DatasetArrays:
     """Treat a frame's row IDs and the other columns of its label as those of a table."""
-    from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_row_id
-    from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn
+    from fedsim.data.reading.revealed_labels import describe_left_out, find_revealing_columns
 
     x = examples.arrays["x"]
-    y = examples.arrays["y"]
     if x.shape[1:] != (len(examples.feature_names),) or x.dtype.kind != "f":
         return examples
-    features = list(map(FeatureColumn, examples.feature_names, x.T))
-    reasons = {one.name: ROW_ID for one in features if is_row_id(one.name, one.values)}
-    if y.ndim == 1 and y.dtype.kind in "fiub":
-        target = LabelColumn("", y.astype(np.float64))
-        reasons |= find_label_columns(target, [label or ""], features, ())
+    reasons = find_revealing_columns(dict(zip(examples.feature_names, x.T, strict=True)), examples.arrays["y"], label)
     if not reasons:
         return examples
-    kept = [index for index, one in enumerate(features) if one.name not in reasons]
+    kept = [index for index, name in enumerate(examples.feature_names) if name not in reasons]
     if not kept:
         raise ScenarioError(f"data.features: no feature remains: {describe_left_out(reasons)}")
     log.warning("data.features: note: %s", describe_left_out(reasons))
     inputs = {name: examples.arrays[name].take(kept, axis=1) for name in ("x", "x_test") if name in examples.arrays}
-    names = tuple(features[index].name for index in kept)
+    names = tuple(examples.feature_names[index] for index in kept)
     return replace(examples, arrays={**examples.arrays, **inputs}, feature_names=names)
 
 

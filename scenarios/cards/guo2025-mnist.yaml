@@ -27,7 +27,7 @@ compare:
   - {name: fedlc, strategy: {name: fedlc, weights: examples, tau: 0.5}}
   - {name: fedntd, strategy: {name: fedntd, weights: examples, beta: 0.1}}
 
-evaluate: {every: 1, clients: all, client_weights: examples}
+evaluate: {every: 1, clients: all, client_weights: examples, on_training_examples: true}
 
 checkpoint: {every: 10, keep: 1}
 

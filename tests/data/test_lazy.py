@@ -162,7 +162,10 @@ def test_hugging_face_datasets() -> None:
     table = datasets.Dataset.from_dict({"image": images, "label": [0, 1] * 15, "site": list("abc") * 10})
     assert_same_examples(section(table, clients=None, client="site"))
     assert_same_examples(section({"train": table, "test": table.select(range(4))}, features=["image"]))
-    assert_same_examples(section(datasets.Dataset.from_dict({"a": range(30), "b": [0.1] * 30, "y": [0, 1] * 15})))
+    numbers = datasets.Dataset.from_dict({"a": range(30), "b": [0.1] * 30, "y": [0, 1] * 15})
+    assert_same_examples(section(numbers, features=["a", "b"]))
+    with pytest.raises(ScenarioError, match=r"data\.features: 'a'"):
+        loaded(section(numbers))
 
     def transform(rows: dict[str, Any]) -> dict[str, Any]:
         return {"pixels": [torch.rand(2) for _ in rows["image"]]}

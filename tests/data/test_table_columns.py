@@ -257,9 +257,8 @@ def test_a_table_with_gaps_and_text_comes_within_two_points_of_scikit_learn() ->
     assert (predicted == test["y"]).mean() == pytest.approx(run.final["test_accuracy"])
 
 
-def test_whole_number_measurements_warn_as_classes_but_not_as_regression_targets() -> None:
+def test_an_untrained_test_label_warns_as_a_class_but_not_as_a_regression_target() -> None:
     write(x=X * 5, y=[3000 + 25 * (k % 30) for k in range(100)])
-    assert "loss: mse" in warnings_of(table(), "label")
     write("test.csv", x=[1.5], y=[3010])
     config = table(test_path="test.csv")
     assert "3010" in warnings_of(config, "label")

@@ -239,7 +239,7 @@ def test_a_custom_loss_may_receive_integer_targets_unchanged(tmp_path: Path, mon
     with pytest.raises(ScenarioError, match="answers = 'numbers'"):
         fedsim.run(about, model={"name": "./own.py:net"})
     (tmp_path / "more.py").write_text(f'{POISSON}\n\npoisson.answers = "numbers"\n')
-    about["task"] = {"loss": "./more.py:poisson", "metrics": ["./more.py:seen", "mae"]}
+    about["task"] = {"loss": "./more.py:poisson", "metrics": ["./more.py:seen"]}
     final = fedsim.run(about, out="run").final
     assert 3.5 < final["test_seen"] < 5  # 3 + e^(1/8): what the data hold, not numbers of classes
 

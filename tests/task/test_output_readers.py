@@ -254,6 +254,7 @@ def score_plainly(name, case, predicted, y):
     if case.task == "risk":
         return compute_concordance(predicted[:, 0], y) if name == "c_index" else None
     errors = {"mse": sk.mean_squared_error, "mae": sk.mean_absolute_error, "r2": sk.r2_score}
+    errors["rmse"] = sk.root_mean_squared_error
     if name in errors:
         return errors[name](y, predicted.reshape(y.shape)) if predicted.size == y.size else None
     if not case.is_classifier or name == "c_index":
@@ -318,7 +319,7 @@ def check_metrics(setting):
 
 def check_predictions_and_client_scores(setting):
     case = setting.case
-    run = setting.run(evaluate={"clients": "all"})
+    run = setting.run(evaluate={"clients": "all", "on_training_examples": True})
     module = run.load_model()
     np.testing.assert_allclose(flatten(module), setting.average(), atol=1e-5)
     name = setting.experiment.task.metric_names[0]

@@ -52,6 +52,15 @@ def find_label_columns(
     return {name: reason for name, reason in reasons.items() if name not in named}
 
 
+def find_revealing_columns(columns: Mapping[str, Vector], y: Vector, label: str | None) -> dict[str, str]:
+    """Return the row IDs and the label's other columns among the features of a frame, each with the reason."""
+    reasons = {name: ROW_ID for name, values in columns.items() if is_row_id(name, values)}
+    if y.ndim == 1 and y.dtype.kind in "fiub":
+        features = [FeatureColumn(name, values) for name, values in columns.items()]
+        reasons |= find_label_columns(LabelColumn("", y.astype(np.float64)), [label or ""], features, ())
+    return reasons
+
+
 def describe_left_out(reasons: Mapping[str, str]) -> str:
     """Return the note about the columns that are left out."""
     names = join_names_for_message(f"{name!r} ({reason})" for name, reason in reasons.items())

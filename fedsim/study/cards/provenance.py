@@ -102,6 +102,8 @@ class DataHashes:
 def hash_protocol(run: PlannedRun) -> str:
     """Hash what a run trains and measures, but not where it runs or which copy of the data it reads."""
     settings = serialize_config_value(run.scenario, later=False)
+    # This key only keeps fedsim from setting others, which are hashed.
+    settings["evaluate"].pop("on_training_examples", None)
     # The code of the built-in cards belongs to the commit, as the rest of fedsim does.
     builtin = Path(str(files("fedsim.cards"))).resolve()
     inputs = [file for file in run.inputs if not Path(file.path).resolve().is_relative_to(builtin)]
