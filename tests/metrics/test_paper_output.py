@@ -134,7 +134,8 @@ def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
 
 def test_failed_strategy_gets_a_dash_and_is_not_compared(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
-    assert find_best(found) == "b&c"
+    assert find_best(found) is None
+    assert re.search(r"^b\\&c & \$\\mathbf", as_latex(found), re.MULTILINE)
     assert re.search(r"^mifa & -- ", as_latex(found), re.MULTILINE)
     assert "3 failed runs" in as_markdown(found)
 

@@ -203,7 +203,7 @@ def test_seven_tuned_methods_end_in_twenty_lines():
     assert len(lines) < 20
     assert any(line.startswith("Label shift") for line in lines)
     assert max(map(len, lines)) <= 100
-    assert sum("[" in line for line in lines) == 6
+    assert sum(bool(re.search(r"  [+-]0\.\d{3} ", line)) for line in lines) == 6
     assert "±" not in printed
     assert any(line.startswith(f"  {long}  ") for line in lines)
     details = call(

@@ -179,7 +179,8 @@ def check_bold(study, setting, comparison, table):
     names = comparison.labels
     outcomes = {name: {study.expect(setting, name, rival) for rival in names if rival != name} for name in names}
     whole = {name: not np.isnan(study.curves[setting][name]).any() for name in names}
-    unbeaten = [whole[name] and "worse" not in outcomes[name] for name in names]
+    has_rival = sum(whole.values()) > 1
+    unbeaten = [whole[name] and has_rival and "worse" not in outcomes[name] for name in names]
     assert list_bold(comparison)[f"{study.metric}_unbeaten"] == unbeaten
     assert [bool(re.search(rf"(?m)^  {name} +\[", table)) for name in names] == unbeaten
     assert build_paper_frame(comparison)[f"{study.metric}_best"].tolist() == [
