@@ -11,7 +11,7 @@ The protocol was fixed before it ran:
   seeds if it trails by three points, and after four or more if it trails at all.
 - The *gap* is the best pair's mean test accuracy on the ten seeds, less the choice's. The goal is at most two points.
 
-It trains the runs of the study without their files, and takes about four minutes.
+It trains the runs of the study without their files, and takes about two minutes.
 """
 
 from __future__ import annotations
