@@ -10,7 +10,7 @@ from fedsim.analysis.results.grouped import reduce_curve
 from fedsim.core import ScenarioError
 from fedsim.store.queries import Series
 
-OWN_LEVEL = "Each run is measured against its own final score, so a method that is soon done may have learned less."
+OWN_LEVEL = "Each run aims at its own final score, so a method that is soon done may have learned less."
 _WITHIN = re.compile(r"\s*(?:(\S+)\s+)?within\s*=(.*)")
 
 
