@@ -116,8 +116,8 @@ def _run_process(what: str, system: str, path: Path) -> float:
     return float(json.loads(output.splitlines()[-1]))
 
 
-def main() -> None:
-    """Print each system's time for a round, and fedsim's memory for four sizes of the table."""
+def main(sizes: tuple[int, ...] = (ROWS, 4 * ROWS)) -> None:
+    """Print each system's time for a round, and fedsim's memory for tables with these numbers of rows."""
     with TemporaryDirectory() as folder:
         path = Path(folder, "rows.csv")
         _write_table(path, ROWS, IDS)
@@ -125,7 +125,7 @@ def main() -> None:
         for system, seconds in zip(SYSTEMS, turns.T, strict=True):
             ratio = np.median(seconds / turns[:, 0])
             print(f"{system:20} {1000 * np.median(seconds):4.0f} ms per round, {ratio:.2f} times fedsim's")
-        for rows in (ROWS, 4 * ROWS):
+        for rows in sizes:
             for ids in (IDS // 100, IDS):
                 _write_table(path, rows, ids)
                 print(f"{rows:9,} rows, {ids:6,} IDs: {_run_process('memory', 'fedsim', path):.0f} MiB")

@@ -298,16 +298,10 @@ class SequentialKernel:
         self, stacked: StackedClientParameters, update: OptimizerStepSettings, x: Tensor, y: Tensor, key: int
     ) -> tuple[StackedClientParameters, Tensor]:
         """Take one optimizer step on a batch. Return the client's updated parameters and the batch's mean loss."""
-        if not (isinstance(self._module, IdNetwork) and update.is_plain_sgd and not stacked.shift and x.is_cpu):
-            return self._apply_gradients(stacked, update, *self._compute_gradients_with_seeded_rng(x, y, key))
-        # Plain SGD changes only the embeddings that the batch uses.
-        with self._module.sparse_gradients():
-            loss, gradients = self._compute_gradients_with_seeded_rng(x, y, key)
-        with torch.no_grad():
-            for weight, gradient in zip(self._weights, gradients, strict=True):
-                if gradient is not None:
-                    weight.add_(gradient, alpha=-update.rate)
-        return stacked, loss
+        is_plain = update.is_plain_sgd and not (stacked.shift or self._is_custom or self._work.memory_saving_option)
+        if isinstance(self._module, IdNetwork) and is_plain and x.is_cpu and len(x) <= MAX_EXAMPLES_PER_PASS:
+            return stacked, self._module.take_sgd_step(x, y, self._loss.compute_batch_mean, update.rate)
+        return self._apply_gradients(stacked, update, *self._compute_gradients_with_seeded_rng(x, y, key))
 
     def _apply_gradients(
         self,

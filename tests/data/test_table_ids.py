@@ -193,6 +193,7 @@ def test_the_linear_model_is_that_on_one_hot_columns(columns: int) -> None:
         ({"ids": ["itme"]}, {}, "data.ids"),
         ({"client": None, "clients": 2, "partition": {"kind": "feature_noise", "sd": 1}}, {}, "data.partition"),
         ({"window": 3}, {"model": "lstm"}, "model.name"),
+        ({"ids": None}, {"model": {"name": "mlp", "embedding": 4}}, "model.embedding"),
     ],
 )
 def test_bad_settings_are_refused(data: dict[str, Any], keys: dict[str, Any], key: str) -> None:
@@ -233,7 +234,7 @@ def test_epsilon_does_not_cover_the_list_of_ids() -> None:
         0,
     ),
 )
-def test_a_plain_loop_with_sparse_gradients_agrees_with_batched_training(keys: dict[str, Any]) -> None:
+def test_a_plain_loop_that_updates_single_rows_agrees_with_batched_training(keys: dict[str, Any]) -> None:
     runs = []
     for lane, kernel in ((1, "sequential"), (4, "vmap")):
         scenario = describe(model="mlp", **keys)

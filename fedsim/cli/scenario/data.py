@@ -133,7 +133,7 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.core import TargetSpec
     from fedsim.core.model_input_fields import find_input_fields
     from fedsim.data import Partitioned
-    from fedsim.data.reading.table_encoding import EncodedTable
+    from fedsim.data.reading.table_encoding import EncodedTable, IdEncoding
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.synthetic import SyntheticData
     from fedsim.data.table import Table
@@ -178,7 +178,8 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
         if isinstance(dataset, EncodedTable):
             encoded = tuple(encoding.column for encoding in dataset.encodings)
             others |= {name: "no training value" for name in names if name not in encoded}
-            names = encoded
+            ids = {one.column: len(one.categories) for one in dataset.encodings if isinstance(one, IdEncoding)}
+            names = tuple(f"{name} ({ids[name]:,} IDs)" if name in ids else name for name in encoded)
         typer.echo(f"columns     {join_names_for_message(names)}")
         if others:
             typer.echo(

@@ -10,7 +10,7 @@ from fedsim.data.table import Table
 from fedsim.data.traits import DataConfig, read_data_traits
 from fedsim.models.config import Model
 from fedsim.models.initialization import count_client_models
-from fedsim.models.mlp import DenseNetwork
+from fedsim.models.mlp import DenseNetwork, Mlp
 from fedsim.models.traits import read_model_traits
 from fedsim.participation import Participation
 from fedsim.plugins.extension_point import PluginConfig
@@ -161,6 +161,13 @@ def require_model_that_embeds_ids(data: DataConfig, model: Model) -> ProblemIter
     if isinstance(data, Table) and not isinstance(model, DenseNetwork | PluginConfig):
         advice = "use mlp, linear, linear-regression or a model of your own"
         yield ("model", "name"), f"{model.name} cannot embed the columns in `data.ids`; {advice}"
+
+
+@register_check("model.embedding")
+def require_ids_for_embedding(data: DataConfig, model: Model) -> ProblemIterator:
+    """Reject the size of an embedding that `mlp` would not have."""
+    if isinstance(model, Mlp) and not (isinstance(data, Table) and data.ids and model.hidden):
+        yield ("model", "embedding"), "applies only with a table's `data.ids` and a hidden layer; remove this key"
 
 
 @register_check("data.normalise")
