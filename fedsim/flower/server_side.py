@@ -36,8 +36,8 @@ from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario import Scenario, from_dict, override, scenario_hash
-from fedsim.scenario.checks.deployable import UNBOUNDED_NOISE, explain_undeployable
 from fedsim.scenario.checks.pace import reject_ready_pace
+from fedsim.scenario.deployable import UNBOUNDED_NOISE, explain_undeployable
 from fedsim.strategies.gossip import Gossip
 
 

@@ -11,7 +11,7 @@ from fedsim.core import LocalTrainingConfig, Rule, Strategy
 from fedsim.core.addresses import hide_address_password
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
 from fedsim.scenario import parse_yaml_text
-from fedsim.scenario.checks.deployable import explain_undeployable
+from fedsim.scenario.deployable import explain_undeployable
 from fedsim.scenario.serialization import map_addresses
 
 if TYPE_CHECKING:
