@@ -30,7 +30,6 @@ from fedsim.data.reading.table_columns import (
     find_column,
     find_columns,
     has_few_distinct_values,
-    has_mostly_distinct_values,
 )
 from fedsim.data.reading.table_file import TableColumn, TableFile
 from fedsim.data.reading.table_ids import read_ids
@@ -38,6 +37,7 @@ from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
 from fedsim.data.reading.table_scaling import is_damaged_by_float32
 from fedsim.data.reading.table_times import find_time_column, looks_like_times, quote_time, read_times
+from fedsim.data.reading.targets import has_mostly_distinct_values
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text

@@ -8,7 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 import numpy as np
 
 from fedsim.core.wording import join_names_for_message
-from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn, has_mostly_distinct_values
+from fedsim.data.reading.table_columns import FeatureColumn, LabelColumn
+from fedsim.data.reading.targets import has_mostly_distinct_values
 from fedsim.tabular.numbers import Vector
 from fedsim.tabular.patterns import match_pattern
 

@@ -199,8 +199,3 @@ def find_columns(file: TableFile, name: str, key: str) -> list[int]:
 def has_few_distinct_values(num_distinct: int, num_rows: int) -> bool:
     """Return whether a column has so few distinct values that they may be categories."""
     return num_distinct <= min(MAX_NUMERIC_CATEGORIES, num_rows / 2)
-
-
-def has_mostly_distinct_values(num_distinct: int, num_rows: int) -> bool:
-    """Return whether a column has about as many distinct values as rows."""
-    return num_rows >= 10 and num_distinct > 0.8 * num_rows

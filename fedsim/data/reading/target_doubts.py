@@ -8,8 +8,7 @@ from fedsim.core import TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.table_columns import has_mostly_distinct_values
-from fedsim.data.reading.targets import Array, list_target_arrays
+from fedsim.data.reading.targets import Array, has_mostly_distinct_values, list_target_arrays
 
 _MAX_CLASSES_WITH_GAPS = 20
 

@@ -276,3 +276,8 @@ def _require_finite_targets(source: str, name: str, y: Array) -> None:
 def describe_invalid_target(name: str, row: int, value: object) -> str:
     """Return the error message for a target that is NaN, infinite or too large for float32."""
     return f"{name} should be integer labels or finite float32 numbers, got {value} in row {row}"
+
+
+def has_mostly_distinct_values(num_distinct: int, num_rows: int) -> bool:
+    """Return whether a column has about as many distinct values as rows."""
+    return num_rows >= 10 and num_distinct > 0.8 * num_rows
