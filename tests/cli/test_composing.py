@@ -81,7 +81,7 @@ def test_validate_checks_tuning_without_the_data(call, monkeypatch):
         (
             "compare",
             "strategy: {name: gossip, topology: complete}\nseeds: 1",
-            "--strategies gossip",
+            "--strategies gossip:preset=plain",
             "strategy.topology",
         ),
         ("compare", "seeds: [1]", "--set seed=7", "seed"),

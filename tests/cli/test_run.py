@@ -213,8 +213,7 @@ def test_a_summary_says_why_a_run_failed(scenario: Scenario, capsys: pytest.Capt
     assert "no Ray cluster at 127.0.0.1:1" in capsys.readouterr().err
 
 
-def test_run_warns_that_it_ignores_the_sweep(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_ignores_the_sweep_without_a_warning(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     path = scenario(f"{TOY}sweep: {{search: random, trials: 5, client.lr: {{low: 0.1, high: 1}}}}\n")
     assert main(["run", str(path), "--out", "here"]) == 0
-    assert "toy.yaml:7:8: sweep: warning: " in (errors := capsys.readouterr().err)
-    assert "5 trials" in errors
+    assert "warning" not in capsys.readouterr().err

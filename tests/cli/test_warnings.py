@@ -82,14 +82,13 @@ def test_run_without_participants_is_reported_before_and_after(
     ],
 )
 def test_study_without_participants_is_reported_before_and_after(
-    command: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    command: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     name, *options = command
     scenario = write(tmp_path, **EMPTY["joins later" if name == "phase" else "unix time"][0])
     assert main([name, scenario, *options, "--parallel", "1", "--out", str(tmp_path / "all")]) == 0
-    output = capsys.readouterr().err
-    assert "warning: no client takes part in any of 6 rounds" in output
-    assert "no client took part in any of 6 rounds" in output
+    assert "warning: no client takes part in any of 6 rounds" in caplog.text
+    assert "no client took part in any of 6 rounds" in capsys.readouterr().err
 
 
 def test_empty_run_reports_how_many_clients_missed_the_deadline(tmp_path: Path) -> None:

@@ -156,7 +156,7 @@ def test_legacy_numpy_client_trains_like_message_client(tmp_path: Path) -> None:
     assert "client.who" in set(older.rounds["metric"])
     text = (tmp_path / "older" / "pkg" / "both.py").read_text()
     (tmp_path / "older" / "pkg" / "both.py").write_text(text.replace("+ self.who]", "+ self.who] * 2"))
-    with pytest.raises(ClientError, match=r"fit.*\b2\b.*state_dict\(\).*\b1\b.*answer"):
+    with pytest.raises(ClientError, match=r"ClientApp.*\b2\b.*state_dict\(\).*\b1\b.*answer"):
         fedsim.run(about, client={"app": "./older"}, out=tmp_path / "wrong")
 
 

@@ -195,7 +195,8 @@ def test_results_are_written_as_csv_json_png_and_offline_html(noisy: Comparison)
 
 def test_paper_tables_and_figure_are_written(noisy: Comparison) -> None:
     header, *rows = (noisy.folder / "table.md").read_text().splitlines()[:6]
-    assert [row.split("|")[1].strip().replace("\\", "") for row in rows[1:]] == [*noisy.paper_names.values()]
+    names = [row.split("|")[1].strip().replace("\\", "").removesuffix(" [true p]") for row in rows[1:]]
+    assert names == [*noisy.paper_names.values()]
     assert header.count("|") == rows[1].count("|")
     assert r"\toprule" in (noisy.folder / "table.tex").read_text()
     table = pd.read_csv(noisy.folder / "table.csv", index_col="strategy")
@@ -313,9 +314,9 @@ def test_compare_list_of_scenario_is_the_default() -> None:
     assert list(get_compared_methods_by_label(scenario)) == ["mifa", "fedvarp"]
 
 
-def test_compared_strategy_does_not_inherit_scenario_options() -> None:
+def test_a_bare_name_inherits_the_options_of_the_scenarios_strategy() -> None:
     scenario = load_scenario_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
-    assert build_strategy_label(get_compared_methods_by_label(scenario)["mifa"]) == "mifa"
+    assert build_strategy_label(get_compared_methods_by_label(scenario)["mifa"]) == "mifa:server_lr=0.5"
 
 
 @pytest.mark.parametrize("text", ["", "fedavg,", "fedstale:beta", "fedstale:beta=", "beta=0.3", ":beta=1"])

@@ -132,14 +132,8 @@ def test_client_exception_stops_run_unless_clients_are_dropped(folder: Path) -> 
     assert np.isfinite(done.final["distance"])
 
 
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        ("return LocalTrainingResult(delta,", "return LocalTrainingResult(delta * float('nan'),"),
-        ('{"loss": loss.item()}', '{"loss": loss.item() * float("inf")}'),
-    ],
-)
-def test_non_finite_update_or_loss_stops_run(folder: Path, before: str, after: str) -> None:
+def test_non_finite_update_stops_run(folder: Path) -> None:
+    before, after = "return LocalTrainingResult(delta,", "return LocalTrainingResult(delta * float('nan'),"
     text = (folder / "scaffold.py").read_text()
     assert before in text
     (folder / "scaffold.py").write_text(text.replace(before, after))

@@ -188,8 +188,7 @@ def test_readme_example_prints_documented_output(
     assert capsys.readouterr().out.splitlines() == expected
 
 
-def test_run_warns_that_sweep_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_run_ignores_the_sweep_without_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     swept = TOY | {"rounds": 1, "sweep": {"client.lr": [0.1, 0.2], "seed": [1, 2, 3]}}
     fedsim.run(swept, out=tmp_path / "run")
-    assert "sweep: warning: " in caplog.text
-    assert "6 runs" in caplog.text
+    assert "sweep" not in caplog.text

@@ -95,7 +95,7 @@ def list_modifiers():
         "attackers": {"attack": {"kind": "sign_flip", "share": 0.1, "presence": "always"}},
     }
     # A new key of these sections either changes cohorts, or belongs here.
-    neutral = {"file", "batch_size", "decimal", "client_ids", "share", "size", "clients"}
+    neutral = {"file", "batch_size", "decimal", "encoding", "client_ids", "share", "size", "clients"}
     keys = {field.name for field in fields(Devices) + fields(GroupMembers) if not field.metadata.get("internal")}
     assert {key for key in keys if not key.endswith("_per_s")} <= neutral | set(found)
     return found

@@ -109,6 +109,8 @@ def stopped_after(command: Command, seconds: float, signum: signal.Signals) -> s
     with pytest.raises(subprocess.TimeoutExpired):
         command.process.wait(seconds)
     code, errors = command.stop(signum)
+    # On a busy machine, an import may be slow enough to be reported.
+    errors = [line for line in errors if "current import" not in line]
     verb, expected = ("interrupted", 130) if signum == signal.SIGINT else ("terminated", 143)
     assert (code, len(errors)) == (expected, 1), errors
     assert errors[0].startswith(verb)

@@ -91,7 +91,8 @@ def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
 def test_gossip_is_plotted_against_traffic_between_clients(tmp_path: Path) -> None:
-    lines = [{"name": k, "strategy": {"name": "gossip", "topology": {"kind": k}}} for k in ("ring", "complete")]
+    plain = {"name": "gossip", "preset": "plain"}
+    lines = [{"name": k, "strategy": plain | {"topology": {"kind": k}}} for k in ("ring", "complete")]
     scenario = {"name": "g", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
     last = fedsim.compare(scenario | {"compare": lines}, seeds=[1], out=tmp_path / "all").panels[-1]
     assert isinstance(last, MetricSubplot)

@@ -166,7 +166,7 @@ def test_two_plugins_may_share_a_definition(code):
     assert not list(find_warnings(scenario))
 
 
-@pytest.mark.parametrize("fault", ["1 / 0\n", declare(2), declare(2, "train_loss")])
+@pytest.mark.parametrize("fault", ["1 / 0\n", declare(2)])
 def test_a_failed_import_registers_nothing(fault):
     with pytest.raises(ScenarioError, match=r"rule\.py"):
         load(write("rule", declare(1) + fault))

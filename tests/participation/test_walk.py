@@ -92,13 +92,13 @@ def test_visit_variance_matches_theory(alpha: float) -> None:
 
 def test_walk_matches_reference_recursion() -> None:
     process = Walk(topology=EdgeList(pairs=CHORD), alpha=2.0, gamma=1.0).process(EnvironmentInfo(3, 5))
-    x, (at,) = np.full(5, 0.2), process.state(0)[1]
+    x, (at,) = np.full(5, 0.2), process.get_visit_rates_and_walker_positions(0)[1]
     for round in range(1, 200):
         (visited,) = process.cohort(round)
         row = kernel(RandomWalkTransitions(GRAPH, 2.0), x)[at]
         assert row[visited] > 0
         x, at = x + (np.eye(5)[visited] - x) / (round + 1), visited
-        np.testing.assert_allclose(process.state(round)[0], x, atol=1e-13)
+        np.testing.assert_allclose(process.get_visit_rates_and_walker_positions(round)[0], x, atol=1e-13)
 
 
 @pytest.mark.slow
