@@ -94,7 +94,7 @@ def check_input_type(module: nn.Module, *, tokens: bool) -> None:
     if tokens and not count_tokens(module):
         raise UnsupportedError("integer inputs need an nn.Embedding")
     if count_tokens(module) and not tokens:
-        raise UnsupportedError("the model has an nn.Embedding, but gets floats; store the tokens as int64")
+        raise UnsupportedError("the model has an nn.Embedding, but gets floats; only int64 tokens suit the library")
 
 
 def is_sequence_model(module: nn.Module) -> bool:
