@@ -62,7 +62,9 @@ def require_averaging_for_drift_correction(strategy: Strategy) -> ProblemIterato
     if correction is None or not isinstance(strategy, Rule):
         return
     text = f"cannot be used with {correction.name}: {correction.full_participation_reason}; remove this key"
-    for key in ("server_lr", "server_schedule", "server_optimizer", "server_weight_decay"):
+    # An optimizer brings its own rate, which the user cannot remove.
+    step = "server_lr" if strategy.server_optimizer is None else "server_optimizer"
+    for key in (step, "server_schedule", "server_weight_decay"):
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
     if not _rule_gives_same_model_as_fedavg(strategy, correction):
