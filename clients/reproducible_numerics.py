@@ -146,7 +146,9 @@ def _set_deterministic_algorithms(is_on: bool, *, warn_only: bool) -> None:
     """Act as `torch.use_deterministic_algorithms`, which takes over a second to import PyTorch's compiler."""
     import torch
 
-    if "torch._inductor.config" in sys.modules:
+    from fedsim.models.modules.torch_private import is_compiler_imported
+
+    if is_compiler_imported():
         torch.use_deterministic_algorithms(is_on, warn_only=warn_only)
     elif is_on:
         torch.set_deterministic_debug_mode("warn" if warn_only else "error")

@@ -267,6 +267,19 @@ def test_a_run_with_an_absolute_input_path_can_be_moved_twice(unpack, monkeypatc
     assert verify(project / "runs/new").differences == ()
 
 
+def test_a_run_without_hashes_says_so_once_and_then_has_them(unpack):
+    unpack("0.1")
+    events = Path("runs/schedule/events.jsonl")
+    for rounds in (5, 6):
+        fedsim.resume("runs/schedule", rounds=rounds)
+        assert events.read_text().count("not hashed") == 1
+    with np.load("schedule.npz") as arrays:
+        changed = dict(arrays, note=np.zeros(1))
+    np.savez("schedule.npz", **changed)
+    with pytest.raises(InputsChangedError, match=r"schedule\.npz"):
+        fedsim.resume("runs/schedule")
+
+
 def test_a_run_continues_from_its_last_round_although_no_evaluation_was_due_there(tmp_path):
     scenario = TOY | {"name": "short", "evaluate": {"every": 3}, "checkpoint": {"every": ROUNDS}}
     folder = fedsim.run(scenario, out=tmp_path / "short").folder

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,9 +20,8 @@ from fedsim.metrics import Notice
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
-from fedsim.scenario import from_dict, hash_input_files, scenario_hash
+from fedsim.scenario import from_dict, hash_input_files
 from fedsim.study.comparison.compare import compare
-from fedsim.study.inspection.verify import verify
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped
 from tests.engine.matrix import full_except
@@ -130,28 +128,6 @@ def test_resume_accepts_touched_or_moved_files(folder: Path) -> None:
     saved.write_text(saved.read_text().replace("path: d.npz", "path: new/data.npz"))
     whole = fedsim.run(from_dict({**TRACED, "data": {**SMALL["data"], "path": "new/data.npz"}}), out="whole")
     assert resume("run").summary["params_sha256"] == whole.summary["params_sha256"]
-
-
-def test_run_of_release_0_1_resumes_with_one_warning(folder: Path) -> None:
-    execute_until_interrupted("s.yaml")
-    by_name, by_content = (scenario_hash(from_dict(SMALL), inputs) for inputs in ((), None))
-    note = json.loads((folder / "run" / ".run.json").read_text())
-    (folder / "run" / ".run.json").write_text(json.dumps({"run": note["run"], "scenario": note["scenario"]}))
-    for manifest in (folder / "run").glob("checkpoints/*/manifest.json"):
-        manifest.write_text(manifest.read_text().replace(by_content, by_name))
-    sink = NoticeSink()
-    done = resume("run", sinks=[sink])
-    (notice,) = sink.notices
-    assert notice.text.startswith(f"data.path: {folder}/d.npz: not hashed")
-    assert done.summary["scenario_hash"] == by_name
-    assert done.summary["params_sha256"] == fedsim.run("s.yaml", out="whole").summary["params_sha256"]
-    assert not verify("run").differences
-    again = NoticeSink()
-    resume("run", rounds=8, sinks=[again])
-    assert not again.notices
-    write_inputs(folder, 1)
-    with pytest.raises(InputsChangedError, match=r"d\.npz"):
-        resume("run")
 
 
 def test_verify_names_the_file_that_changed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

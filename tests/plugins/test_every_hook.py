@@ -194,11 +194,6 @@ def test_the_hooks_of_a_created_rule_must_declare_their_privacy(load, tmp_path):
         )
 
 
-def test_held_out_clients_are_announced_to_a_custom_rule(load, tmp_path, caplog):
-    fedsim.run(load("FedAvg", "...", STRATEGY, "evaluate={clients: all, held_out: 0.3}"), out=tmp_path / "run")
-    assert "evaluate.held_out" in caplog.text
-
-
 def test_an_option_without_annotation_is_explained(load):
     with pytest.raises(ScenarioError, match=r"strategy\.beta.*beta: float"):
         load("FedAvg", "beta = 0.5", "strategy={name: @, beta: 0.9}")

@@ -11,10 +11,10 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from fedsim.analysis.results.methods import name_run_folder
-from fedsim.core.config.input_files import describe_input_changes
+from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.core.file_formats import NewerFormatError
 from fedsim.core.run_files import SUMMARY_FILE
@@ -23,10 +23,7 @@ from fedsim.run_folder.discovery import TUNING_FOLDER, is_run_folder, read_repla
 from fedsim.run_folder.formats.versions import RESULTS_VERSION
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
 from fedsim.run_folder.state import read_run_id
-from fedsim.scenario import STUDY_SECTIONS
-
-if TYPE_CHECKING:
-    from fedsim.study.execution.run_execution import PlannedRun
+from fedsim.scenario import STUDY_SECTIONS, Scenario
 
 log = logging.getLogger(__name__)
 
@@ -73,7 +70,18 @@ def get_label(folder: Path) -> str:
     return re.sub(r"-[0-9a-f]{8}(-\d{1,7})?$", "", folder.name)
 
 
-def has_same_settings(stored: RunMetadata, planned: PlannedRun) -> bool:
+class Planned(Protocol):
+    """A run that a study plans."""
+
+    @property
+    def label(self) -> str: ...
+    @property
+    def scenario(self) -> Scenario: ...
+    @property
+    def inputs(self) -> tuple[HashedInputFile, ...]: ...
+
+
+def has_same_settings(stored: RunMetadata, planned: Planned) -> bool:
     """Return whether a stored run has the settings of a planned run, whatever its input files hold."""
     if stored.scenario.get("seed") != planned.scenario.seed:
         return False
@@ -84,7 +92,7 @@ def has_same_settings(stored: RunMetadata, planned: PlannedRun) -> bool:
     return matches_stored_config(planned.scenario, settings, UNHASHED_SECTIONS)
 
 
-def _is_replaced_by(stored: RunMetadata, planned: PlannedRun) -> bool:
+def _is_replaced_by(stored: RunMetadata, planned: Planned) -> bool:
     """Return whether a planned run in another folder is the stored one again, and not one with other input files."""
     inputs = stored.inputs or ()
     has_same_paths = {file.path for file in inputs} <= {file.path for file in planned.inputs}
@@ -92,7 +100,7 @@ def _is_replaced_by(stored: RunMetadata, planned: PlannedRun) -> bool:
     return is_same and (has_same_paths or not describe_input_changes(inputs, planned.inputs))
 
 
-def note_replaced_runs(study: Path, plan: Mapping[Path, PlannedRun], outdated: Collection[str]) -> None:
+def note_replaced_runs(study: Path, plan: Mapping[Path, Planned], outdated: Collection[str]) -> None:
     """Record the outdated runs, and those that have a planned run's name and settings but changed inputs."""
     replaced = read_replaced_runs(study) | {*outdated}
     by_label = {name_run_folder(run.label): run for run in plan.values()}
