@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import Mask
@@ -15,8 +15,30 @@ from fedsim.data.table import Table
 from fedsim.participation.held_out_clients import draw_held_out_clients
 
 if TYPE_CHECKING:
-    from fedsim.scenario.scenario import Scenario
+    from fedsim.scenario.section_types import DataSection, ModelSection
+    from fedsim.scenario.sections import EvaluationConfig
     from fedsim.task import LearningTask
+
+
+class DataSections(Protocol):
+    """What decides how a scenario's data are read and split."""
+
+    @property
+    def data(self) -> DataSection: ...
+    @property
+    def model(self) -> ModelSection: ...
+    @property
+    def task(self) -> LearningTask | None: ...
+    @property
+    def evaluate(self) -> EvaluationConfig: ...
+    @property
+    def validation(self) -> float | None: ...
+    @property
+    def folder(self) -> str: ...
+    @property
+    def effective_data_seed(self) -> int: ...
+    @property
+    def loss_target_kind(self) -> str | None: ...
 
 
 def reading_data_for(
@@ -40,7 +62,7 @@ def reading_data_for(
     )
 
 
-def read_earlier_ids(scenario: Scenario) -> dict[str, tuple[str, ...]]:
+def read_earlier_ids(scenario: DataSections) -> dict[str, tuple[str, ...]]:
     """Return the IDs that the run in `model.init` has numbered, by column. Raise ScenarioError if they are lost."""
     weights = scenario.model.initial_weights_source
     if weights is None or not (isinstance(scenario.data, Table) and scenario.data.ids):

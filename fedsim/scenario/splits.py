@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.core import ClientData
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
@@ -17,17 +17,14 @@ from fedsim.data.reading.validation_set import replace_test_set_with_validation_
 from fedsim.data.table import Table
 from fedsim.data.time_split import LeakError
 from fedsim.data.traits import DataConfig, read_data_traits
-from fedsim.scenario.data_use import read_earlier_ids, reading_data_for
-
-if TYPE_CHECKING:
-    from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.data_use import DataSections, read_earlier_ids, reading_data_for
 
 log = logging.getLogger(__name__)
 
 _ACCEPT = "`data.split_by: random` accepts scores that are too good"
 
 
-def load_split_data(scenario: Scenario) -> ClientData:
+def load_split_data(scenario: DataSections) -> ClientData:
     """Return the data with their test or validation set. Raise LeakError if that set would leak."""
     ids = read_earlier_ids(scenario)
     with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.effective_data_seed, ids):
@@ -41,7 +38,7 @@ def load_split_data(scenario: Scenario) -> ClientData:
         return data
 
 
-def _load(scenario: Scenario, config: DataConfig) -> ClientData:
+def _load(scenario: DataSections, config: DataConfig) -> ClientData:
     seed = scenario.effective_data_seed
     validation = scenario.validation
     data: ClientData
@@ -62,13 +59,13 @@ def _load(scenario: Scenario, config: DataConfig) -> ClientData:
     return data if validation is None else replace_test_set_with_validation_set(data, validation, seed)
 
 
-def _draws_examples(scenario: Scenario, *, has_test_set: bool) -> bool:
+def _draws_examples(scenario: DataSections, *, has_test_set: bool) -> bool:
     traits = read_data_traits(scenario.data)
     draws_test_set = not has_test_set and find_indices(traits.partition) is None
     return bool(draws_test_set or scenario.validation or traits.test_per_client)
 
 
-def _follow_timestamps(scenario: Scenario, config: Table) -> Table:
+def _follow_timestamps(scenario: DataSections, config: Table) -> Table:
     """Return the table with a split by time, if its rows follow a column of timestamps that no key names."""
     from fedsim.data.reading.table_parsing import parse_table, splits_by_time
 
@@ -94,7 +91,7 @@ def _announce_latest_rows(config: DataConfig, column: str) -> None:
     log.warning("data.split_by: note: %s, so the latest are held out; `random` draws them instead", fact)
 
 
-def _separate_examples(scenario: Scenario, config: DataConfig, data: ClientData) -> dict[str, Any]:
+def _separate_examples(scenario: DataSections, config: DataConfig, data: ClientData) -> dict[str, Any]:
     """Return the missing keys under `data` that split overlapping windows, or a frame's dated rows, by time."""
     if not isinstance(config, Npz | CustomData | Table) or (isinstance(config, Table) and config.window):
         return {}

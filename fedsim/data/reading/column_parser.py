@@ -17,9 +17,10 @@ from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
 from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
+from fedsim.data.reading.likely_codes import find_likely_codes
 from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_row_id
 from fedsim.data.reading.similar_labels import PLACEHOLDERS, group_similar_names
-from fedsim.data.reading.table_codes import blank_codes, find_likely_codes
+from fedsim.data.reading.table_codes import blank_codes
 from fedsim.data.reading.table_columns import (
     MAX_CATEGORIES,
     ColumnError,

@@ -15,6 +15,7 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
+from fedsim.data.reading.likely_codes import find_likely_codes
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -84,8 +85,6 @@ def _select_features(
     frame: pd.DataFrame, columns: ColumnNames, source: str, describe_row: Callable[[int], str], default_key: str
 ) -> list[str]:
     from pandas.api.types import is_string_dtype
-
-    from fedsim.data.reading.table_codes import find_likely_codes
 
     others = [name for name in frame.columns if name not in (columns.label, columns.client)]
     others = [name for name in others if not name.startswith(UNNAMED_COLUMN_PREFIX)]

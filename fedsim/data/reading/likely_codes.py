@@ -1,0 +1,43 @@
+"""Recognize a code for a missing reading, such as -9999, among a column's values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+import numpy as np
+
+from fedsim.core.contracts import Vector
+
+_MIN_DISTINCT_VALUES = 6
+_USUAL_CODE = re.compile(r"9[9.]*[89]|8[8.]+8|255|32767|65535|2147483647|4294967295")
+
+
+def find_likely_codes(values: Vector) -> Iterator[float]:
+    """Yield a column's least or greatest value if it recurs, and lies far outside all others.
+
+    >>> list(find_likely_codes(np.array([-200, 3, 5, 4, -200, 6, 2, 7])))
+    [-200.0]
+    """
+    values = values[np.isfinite(values)]
+    if not len(values):
+        return
+    low = float(values.min())
+    high = float(values.max())
+    for code in (low, high):
+        is_code = values == code
+        count = np.count_nonzero(is_code)
+        # Frequent zeros are a machine that is off.
+        if count < 2 or count == len(values) or (code == 0 and count > len(values) / 10):
+            continue
+        others = values[~is_code]
+        gap = np.abs(others - code).min()
+        if gap < (high - low) / 20 or len(distinct := np.unique(values)) < _MIN_DISTINCT_VALUES:
+            continue
+        # The next value may be a second code, as -999 beside -9999.
+        inner = distinct[2:-2] if len(distinct) > 2 * _MIN_DISTINCT_VALUES else distinct[1:-1]
+        is_only_negative = code < 0 <= others.min() and gap > 10 * np.median(np.diff(inner))
+        # A skewed column may repeat its largest value.
+        is_usual = code <= 0 or _USUAL_CODE.fullmatch(f"{code:.10g}")
+        if gap > (3 if is_usual else 100) * np.ptp(inner) or is_only_negative:
+            yield code
