@@ -280,7 +280,7 @@ def test_added_method_shows_every_claimed_metric(shipped):
 
 
 def test_traffic_counts_each_model_once_with_and_without_a_server(shipped):
-    entries = "[{name: plain, strategy: fedavg}, {name: stale, strategy: {name: gossip, topology: {kind: ring}}}]"
+    entries = "[{name: plain, strategy: fedavg}, {name: stale, strategy: {name: gossip, preset: plain}}]"
     everyone = "across={rate: [{name: often, participation: {kind: bernoulli, probabilities: 1}}]}"
     plain = ["card.tune=null", "card.published=[]", "probe=null", "card.columns=[test_accuracy, bytes_sent]"]
     result, _ = run(f"compare={entries}", everyone, *plain)
@@ -293,7 +293,7 @@ def test_traffic_counts_each_model_once_with_and_without_a_server(shipped):
 def test_second_metric_gets_the_paired_differences_that_it_would_as_the_first(shipped):
     result, _ = run("card.columns=[test_loss, test_accuracy, probe_variance, bytes_sent]", record="results/tiny.jsonl")
     assert result.tables[-1].header == ("", "often", "seldom")
-    assert result.tables[-1].rows == (("stale", *(table.rows[1][2] for table in shipped.summary_tables)),)
+    assert result.tables[-1].rows == (("stale [true p]", *(table.rows[1][2] for table in shipped.summary_tables)),)
 
 
 @pytest.mark.parametrize(("oracles", "marked"), [("[stale]", ["stale", "FedStale"]), ("[]", [])])

@@ -96,9 +96,9 @@ def test_a_method_whose_first_trials_all_raise_stops_the_study(compare):
 
 
 def test_a_rule_that_overflows_in_all_first_trials_gets_smaller_rates(compare):
-    assert compare(NON_FINITE, limit=0.5)[0] == 0
+    assert compare(f"if state.local_training.lr > 0.05: {NON_FINITE}", limit=0)[0] == 0
     (picked,) = (trial for trial in read_tuning()["tried"] if trial["picked"])
-    assert picked["values"]["strategy.server_lr"] == 0.25
+    assert picked["values"] == {"client.lr": 0.025, "strategy.server_lr": 1}
 
 
 @pytest.mark.parametrize(

@@ -45,7 +45,7 @@ def is_tuned(strategy, axes):
         (CUTOFF, {"name": "fedstale", "probabilities": [0.5] * 3}, {"name": Reads}),
         (CUTOFF, {"name": Own}, {"name": Own, "balance": "intervals"}),
         (CUTOFF, {"name": Plain}, {"name": Reads}),
-        ({"strategy.target": ("all", "neighbours")}, "gossip", {"name": "gossip", "preset": "churn"}),
+        ({"strategy.target": ("all", "neighbours")}, {"name": "gossip", "preset": "plain"}, "gossip"),
         ({"memory.dtype": ("float32", "bfloat16")}, "fedavg", "mifa"),
     ],
 )

@@ -53,7 +53,9 @@ def test_claims_use_the_round_that_they_name(tmp_path, monkeypatch):
     (tmp_path / "card.yaml").write_text(CARD)
     result = reproduce(str(tmp_path / "card.yaml"), out=tmp_path / "out", parallel=1)
     verdicts = [one.verdict for one in result.claim_results]
-    assert verdicts == ["holds", "fails", "holds", "holds", "holds", "fails", "fails", "holds"]
+    # A difference between two methods that is the same on all seeds cannot be tested.
+    assert verdicts == ["holds", "fails", "holds", "holds", "holds", "fails", "fails", "undecided"]
+    assert result.claim_results[-1].difference.mean == pytest.approx(0.5 - 1.5)
     at_round, rounds = result.published_numbers_table.rows
     assert (at_round[1], float(at_round[3].split()[0])) == ("distance in round 2", 0.25)
     assert rounds[2:4] == ("3", "3, 3")

@@ -86,7 +86,7 @@ def test_a_real_study_makes_the_choices_of_the_replay(study):
     assert saved["margins"] == study.tuning.margins
     for label, options in ENTRIES.items():
         shift = options.get("shift", (0, 0))
-        expected = replay(get_lattice(options.get("method", "fedavg")), "climb", BUDGET, shift, ORDERS[0])
+        expected = replay(get_lattice(options.get("method", "fedavg")), "careful", BUDGET, shift, ORDERS[0])
         client, server = study.tuning.choices[label].values()
         assert (client / START * 2.0 ** shift[0], server * 2.0 ** shift[1]) == expected.choice
         # The study measures an accuracy on a sample of the numbers.
