@@ -130,12 +130,13 @@ def test_first_task_metric_names_client_metrics(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_client_evaluation_keeps_results_and_resumes_identically(tmp_path: Path) -> None:
     plain = fedsim.run(SCENARIO, out=tmp_path / "plain").summary
-    evaluated = fedsim.run(SCENARIO, out=tmp_path / "judged", evaluate=EVALUATE).summary
+    evaluate = EVALUATE | {"on_training_examples": True}
+    evaluated = fedsim.run(SCENARIO, out=tmp_path / "judged", evaluate=evaluate).summary
     for key in ("params_sha256", "scenario_hash", "schedule_hash"):
         assert evaluated[key] == plain[key], key
     assert plain["final"].items() <= evaluated["final"].items()
     assert evaluated["judged"]["on"] == "the training examples of each client"
-    half = fedsim.run(SCENARIO, out=tmp_path / "half", evaluate=EVALUATE, rounds=2, checkpoint={"every": 2})
+    half = fedsim.run(SCENARIO, out=tmp_path / "half", evaluate=evaluate, rounds=2, checkpoint={"every": 2})
     assert resume(half.folder, rounds=4).summary["final"] == evaluated["final"]
     columns = (tmp_path / "judged" / "rounds.csv").read_text().splitlines()[0].split(",")
     assert {"client_accuracy_mean", "client_accuracy_p10", "personal_accuracy_mean"} <= set(columns)

@@ -110,7 +110,7 @@ def test_the_users_who_train_are_those_of_pandas(seed, ids):
                 world
             )
 
-        trace = build(TRACE)
+        trace = build(TRACE | {"client_ids": "names"})
         matrix = build({"kind": "schedule", "file": "matrix.csv"})
         for round in range(3):
             assert set(names[trace.cohort(round + 1)]) == set(log.user[log.start == 10 * round]) & trained
@@ -118,12 +118,13 @@ def test_the_users_who_train_are_those_of_pandas(seed, ids):
         chances = build({"kind": "bernoulli", "probabilities": {"law": "table", "file": "chances.csv", "column": "p"}})
         assert chances.probabilities.tolist() == (values[names] / 16).tolist()
         kept = edges[edges.source.isin(trained) & edges.target.isin(trained)]
-        for graph in EdgeList(path="edges.csv", directed=True), EdgeList(path="contacts.csv", directed=True, round_s=1):
+        named = {"directed": True, "client_ids": "names"}
+        for graph in EdgeList(path="edges.csv", **named), EdgeList(path="contacts.csv", round_s=1, **named):
             arcs = list_edges(graph, world)
             assert {*zip(names[arcs.senders], names[arcs.receivers], strict=True)} == {
                 *zip(kept.source, kept.target, strict=True)
             }
-        groups = {"some": {"clients": [str(user) for user in some[:3]]}, "rest": {}}
+        groups = {"some": {"clients": [str(user) for user in some[:3]], "client_ids": "names"}, "rest": {}}
         members = find_members(from_dict(describe(split, groups=groups)).groups, world).get_members(0)
         assert set(names[members]) == set(some[:3]) & trained
 

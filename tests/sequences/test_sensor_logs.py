@@ -64,7 +64,9 @@ def test_classes_are_not_averaged_and_merged_devices_get_a_warning():
 def test_recordings_are_split_filled_and_cut_as_in_pandas(seed, gaps, validation):
     log = make_plants(seed, gaps)
     shape = {"stride": 1 + seed, "horizon": 1 + seed}
-    data = scenario(IMPUTE | shape | {"recording": "machine"}, validation=validation).load_data()
+    data = scenario(
+        IMPUTE | shape | {"recording": "machine", "test_rows": "per_client"}, validation=validation
+    ).load_data()
     for client, (_, rows) in enumerate(log.groupby("meter")):
         parts = [split_end(machine, 0.2) for _, machine in rows.groupby("machine")]
         parts = [split_end(training, validation) for training, _ in parts] if validation else parts
@@ -89,7 +91,7 @@ def test_test_rows_change_no_training_example(seed):
         # The second client's rows follow the first one's test rows, and begin with a gap.
         log, groups = log[:200].assign(time=range(200)), np.arange(200) // 100
         log.loc[100, READINGS] = np.nan
-        keys |= {"client": None, "clients": 2, "recording": None}
+        keys |= {"client": None, "clients": 2, "recording": None, "test_rows": "per_client"}
     save(log)
     before = contents(keys)
     tested = pd.concat(split_end(rows, 0.2)[1] for _, rows in log.groupby(groups)).index
@@ -128,13 +130,13 @@ def test_a_client_without_a_sensor_is_named():
 
 def test_numbered_clients_get_whole_recordings_and_short_ones_are_counted():
     make_log((100, 15, 50), breaks=0)
-    keys = LOG | {"client": None, "clients": 2, "recording": "meter"}
+    keys = LOG | {"client": None, "clients": 2, "recording": "meter", "test_rows": "per_client"}
     assert scenario(keys).load_data().num_examples.tolist() == [76 + 8, 36]
     assert "data.recording" in warned(keys)
     assert len(scenario(keys | {"window": None, "features": None}).load_data().test) == 20 + 3 + 10
 
 
-@pytest.mark.parametrize("more", [{}, {"test_path": "log.csv"}])
+@pytest.mark.parametrize("more", [{}, {"test_path": "log.csv", "test_rows": "per_client"}])
 def test_short_clients_can_be_dropped(more):
     log = make_log((100, 4, 80))
     keys = LOG | more | {"normalise": "channel", "short_clients": "drop"}

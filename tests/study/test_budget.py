@@ -276,10 +276,10 @@ def test_compare_says_that_it_ignores_the_cards_tuning(study, caplog):
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_studies")
 @pytest.mark.parametrize("validation", [None, 0.2])
-def test_sweep_says_if_its_search_selects_on_the_test_set(study, caplog, validation):
+def test_a_search_says_if_it_holds_out_a_validation_set(study, caplog, validation):
     space = {"search": "random", "trials": 1, "client.lr": [0.1]}
     fedsim.sweep(study, sweep=space, validation=validation, parallel=1)
-    assert ("test set" in caplog.text) == (validation is None)
+    assert ("validation: note" in caplog.text) == (validation is None)
 
 
 @pytest.mark.slow

@@ -125,13 +125,10 @@ def test_a_search_optimizes_the_score(scenario):
     assert result.scorer.metric == result._target.metric == "test_f1_macro"
 
 
-@pytest.mark.parametrize(
-    ("metrics", "metric", "count"), [(BOTH, None, 1), (BOTH, "test_accuracy", 0), (BOTH[::-1], None, 0)]
-)
-def test_a_study_says_how_to_choose_if_it_ranks_by_a_later_metric(scenario, caplog, metrics, metric, count):
-    keys = scenario(task={"metrics": metrics}, **STUDY | {"seeds": 1})
-    assert fedsim.compare(keys, out="study", parallel=1, metric=metric)._main.metric == "test_accuracy"
-    assert sum("task.score" in text and "--metric" in text for text in caplog.messages) == count
+@pytest.mark.parametrize(("metric", "main"), [(None, "test_f1_macro"), ("test_accuracy", "test_accuracy")])
+def test_the_first_metric_ranks_a_study_unless_another_is_named(scenario, metric, main):
+    keys = scenario(task={"metrics": BOTH}, **STUDY | {"seeds": 1})
+    assert fedsim.compare(keys, out="study", parallel=1, metric=metric)._main.metric == main
 
 
 def test_a_target_without_a_name_needs_a_score(scenario):

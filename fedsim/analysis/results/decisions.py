@@ -124,6 +124,7 @@ class Paired:
     margins : the tuning margins that apply to these numbers, in the direction of `better`.
     collapsed : by label, a smaller rate for each method whose tuned settings collapsed or diverged on a seed.
     lost : the labels that have a run without a number. A number that is not finite also counts.
+    is_undefined : whether a run lacks its number because the metric is undefined on its data.
     obstacles : what leaves every pair undecided.
     reached : the rounds to a target, if the numbers are those. Differences then allow for gaps between evaluations.
 
@@ -142,6 +143,7 @@ class Paired:
     lost: Collection[str] = ()
     obstacles: Collection[Limit] = ()
     reached: Mapping[str, Mapping[int, RoundsToTarget]] | None = None
+    is_undefined: bool = False
 
     @cached_property
     def intervals(self) -> dict[str, ConfidenceInterval]:

@@ -42,7 +42,7 @@ from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
 from fedsim.metrics.sampling_summary import find_second_half
 from fedsim.metrics.summary_types import Summary
-from fedsim.metrics.validity import is_global_model_untrained, is_measured
+from fedsim.metrics.validity import is_global_model_untrained, is_measured, is_undefined
 from fedsim.store.queries import Series
 
 Summaries = Mapping[str, Iterable[Summary]]
@@ -283,6 +283,7 @@ class Results:
             better=better,
             margins={label: margin.value for label, margin in margins.items() if margin and margin.metric == metric},
             collapsed={label: rate for label, rate in rates.items() if rate is not None},
+            is_undefined=any(is_undefined(metric, run.row.summary) for run in runs),
             lost={label for label, own in values.items() if any(run.seed not in own for run in self.groups[label])},
             obstacles=[*self._find_obstacles(metric, runs, is_final, better)],
         )

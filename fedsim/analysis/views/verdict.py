@@ -22,7 +22,10 @@ def state_verdict(
         f"{names[label]} collapsed or diverged on a seed, so it cannot be called beaten; try {rate}."
         for label, rate in paired.collapsed.items()
     ]
-    for limit, reason in OBSTACLES.items():
+    reasons = dict(OBSTACLES)
+    if paired.is_undefined:
+        reasons["lost seed"] = f"{metric.name} is undefined on a seed"
+    for limit, reason in reasons.items():
         if limit != "collapsed" and all(limit in decision.limits for decision in decisions.values()):
             return " ".join([f"No method can be called better or worse than {baseline}, because {reason}.", *advice])
     found: dict[str, list[str]] = {}
@@ -43,7 +46,7 @@ def state_verdict(
     if "within margin" in found:
         sentences.append(f"{_list_subjects(found['within margin'])} within a tuning margin; {ADVICE}.")
     if "lost seed" in found:
-        sentences.append(f"{_list_subjects(found['lost seed'])} not judged, because {OBSTACLES['lost seed']}.")
+        sentences.append(f"{_list_subjects(found['lost seed'])} not judged, because {reasons['lost seed']}.")
     if any(decision.limits == {"no margin"} for decision in decisions.values()):
         sentences.append(describe_missing_margins(names, paired.margins))
     return " ".join([*sentences, *advice])
