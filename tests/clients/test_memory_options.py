@@ -43,7 +43,8 @@ class Tokens(nn.Module):
 def masked_tokens():
     rng = np.random.default_rng(0)
     x = rng.integers(7, size=(40, 6))
-    return {"x": x, "y": np.where(rng.random((40, 6)) < rng.random((40, 1)), -100, x), "x_test": x, "y_test": x}
+    y = (x + 1) % 7
+    return {"x": x, "y": np.where(rng.random((40, 6)) < rng.random((40, 1)), -100, y), "x_test": x, "y_test": y}
 
 
 def trainer_of(model, data=None, **client) -> Trainer:

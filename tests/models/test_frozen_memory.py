@@ -50,14 +50,19 @@ class Wide(nn.Module):
         return self.head((x.flatten(1)[:, :1] * self.base).mean(1, keepdim=True))
 
 
-class Overwrite:
+class Locate:
     def train(self, module, batches, start, round, rng, state):
         found = float(module.base.weight[0, 0])
-        module.base.weight.data[0, 0] = 7
         maps = [line.split() for line in open("/proc/self/maps") if "fedsim-frozen" in line]
         address = module.base.weight.data_ptr()
         inode = next(int(m[4]) for m in maps if int(m[0].split("-")[0], 16) <= address < int(m[0].split("-")[1], 16))
         return fedsim.LocalTrainingResult(module, {"found": found, "inode": inode})
+
+
+class Overwrite:
+    def train(self, module, batches, start, round, rng, state):
+        module.base.weight.data[0, 0] = 7
+        return fedsim.LocalTrainingResult(module)
 """
 SCENARIO = """
 name: case
@@ -147,7 +152,10 @@ def test_sharing_does_not_change_the_result(monkeypatch):
 def test_hosts_map_the_drivers_base_and_custom_work_cannot_change_it(quick_hosts):
     experiment = build_experiment(load("s.yaml"))
     held = [os.fstat(one._file).st_ino for one in shared_frozen_weights._segments]
-    run = fedsim.run("s.yaml", client__work="./net.py:Overwrite", engine={"kind": "processes", "hosts": 2})
+    engine = {"kind": "processes", "hosts": 2}
+    with pytest.raises(ScenarioError, match=r"base\.weight"):
+        fedsim.run("s.yaml", client__work="./net.py:Overwrite", engine=engine, out="refused")
+    run = fedsim.run("s.yaml", client__work="./net.py:Locate", engine=engine)
     values = run.rounds.groupby("metric").value
     assert set(values.get_group("client.found")) == {-1.0}
     assert set(values.get_group("client.inode")) <= set(held)

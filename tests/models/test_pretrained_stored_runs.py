@@ -1,4 +1,4 @@
-"""Runs of pretrained models that release 0.3 wrote open. They have no checkpoint to continue from."""
+"""Runs of pretrained models that release 0.3 wrote open, and continue unless they are now read differently."""
 
 import tarfile
 from pathlib import Path
@@ -29,13 +29,16 @@ def project(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["messages", "padding", *FULL])
-def test_a_stored_run_opens_and_names_the_release_that_continues_it(project, name):
+def test_a_stored_run_opens_and_continues_or_names_the_release_that_can(project, name):
     project(name)
     run = fedsim.open_run("run")
     # Describing this model needs its data, and preparing them rejects the model.
     assert run.client_params(0) if name == "sees-the-answer" else run.load_model().state_dict()
-    with pytest.raises(ScenarioError, match=rf"(?s){REFUSED.get(name, 'no checkpoint')}.*fedsim 0\.12"):
-        fedsim.resume("run", rounds=2)
+    if name in REFUSED:
+        with pytest.raises(ScenarioError, match=rf"(?s){REFUSED[name]}.*fedsim 0\.12"):
+            fedsim.resume("run", rounds=2)
+    else:
+        assert len(fedsim.resume("run", rounds=2).summary["trained_by"]) == 2
 
 
 def test_a_stored_run_ignores_new_files_in_the_cache_but_not_changed_ones(project):
