@@ -353,7 +353,8 @@ def test_a_table_in_a_random_dialect_is_read_back(saved: Saved, body: list[Any],
     with TemporaryDirectory() as folder:
         path = saved.write(Path(folder), [[row[index] for index in order] for row in [("y", "a", "b"), *body]])
         table = Table(path=str(path), label="y", features=("a", "b"), clients=1, encoding=saved.encoding)
-        table = replace(table, rename_labels={})  # NA is a class here.
+        # NA is a class here, and a repeated number is no code.
+        table = replace(table, rename_labels={}, missing_values=())
         if problems := dict(table.find_problems_in(".")):
             assert list(problems) == ["decimal"]
             assert re.search(r"'-?[1-9]\d{0,2}[.,]\d{3}'", problems["decimal"])

@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
-from fedsim.data.reading.likely_codes import find_likely_codes
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -112,11 +111,6 @@ def _select_features(
         _reject_missing_values(frame[name], source, describe_row, key)
         if find_columns_imprecise_in_float32(frame[name].to_numpy(np.float64)) and not is_loading_saved_scenario():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {PRECISION_LOSS_MESSAGE}")
-        if columns.features is None:
-            for code in find_likely_codes(frame[name].to_numpy(np.float64)):
-                problem = f"{code:.15g} recurs far outside all other values of the column {name!r} of {source}"
-                advice = "if it marks a missing reading, fill it; otherwise list the columns in `features`"
-                refuse_new_run(f"data.features: {problem}; {advice}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
         _warn_once(source, dropped)
     return names

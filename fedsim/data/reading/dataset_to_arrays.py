@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
 from fedsim.data.reading.similar_labels import group_similar_names
@@ -345,6 +345,7 @@ def _add_target_column(x: Any, y: Any) -> Any:
 
 
 def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
+    from fedsim.data.reading.table_codes import find_likely_codes
     from fedsim.data.reading.table_times import find_time_column_of_frame
 
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
@@ -352,6 +353,11 @@ def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArray
     arrays, numbers, names = convert_dataframe_to_arrays(
         data, columns, "the frame", lambda row: f"row {row}", "dataset"
     )
+    for name in names if columns.features is None else ():
+        for code in find_likely_codes(data[name].to_numpy(np.float64)):
+            problem = f"{code:.15g} recurs far outside all other values of the frame's column {name!r}"
+            advice = "if it marks a missing reading, fill it; otherwise list the columns in `features`"
+            refuse_new_run(f"data.features: {problem}; {advice}")
     sorted_by = find_time_column_of_frame(data, columns, set(names), arrays.get(CLIENT_ID_ARRAY))
     has_ids = columns.client is not None
     return DatasetArrays(arrays, numbers, has_client_ids=has_ids, feature_names=names, sorted_by=sorted_by)
