@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import METADATA_FILE
@@ -33,12 +35,23 @@ def protect_runs(out: Path, rows: Iterable[RunRow]) -> None:
 def _list_needed_files(row: RunRow) -> Iterator[Path]:
     folder = Path(row.folder)
     # A run that is still training has no summary, and one whose folder is gone has nothing else.
-    described = read_json(folder / METADATA_FILE) or row.summary
+    record = read_json(folder / METADATA_FILE)
+    described = record or row.summary
     inputs = described.get("inputs") if isinstance(described, Mapping) else None
     began = OriginalRunPaths.read(folder).run
     for entry in inputs if isinstance(inputs, list) else ():
         if isinstance(entry, Mapping) and entry.get("path"):
             path = Path(str(entry["path"]))
             yield from (path, locate_moved_output_path(path, began, folder))
+    if isinstance(scenario := record.get("scenario"), Mapping):
+        yield from _list_named_files(scenario)
     if database := locate_own_database(row):
         yield Path(database)
+
+
+def _list_named_files(scenario: Mapping[str, Any]) -> Iterator[Path]:
+    """A data function can take its file as a plain text, which is then no recorded input."""
+    texts = (value for value in scenario.get("data", {}).values() if isinstance(value, str))
+    for text in texts:
+        paths = Path(text), Path(scenario.get("folder", ""), text)
+        yield from filter(os.path.isfile, paths)

@@ -54,6 +54,15 @@ def test_out_replaces_no_input_result_or_database_of_the_run(project):
     assert Path("old.csv").read_text().startswith("run,")
 
 
+def test_out_does_not_replace_the_file_that_a_data_function_is_given(project):
+    code = "import numpy as np\n\ndef load(path: str):\n    rows = np.loadtxt(path, delimiter=',', skiprows=1)\n"
+    Path("mine.py").write_text(code + "    return rows[:, :1].astype('f'), rows[:, 1].astype(int)\n")
+    data = {"dataset": "./mine.py:load", "path": "rows.csv", "clients": 2}
+    fedsim.run({"name": "s", "rounds": 1, "data": data, "model": "linear", "engine": {"kind": "serial"}}, out="own")
+    assert main(["export", "own", "--out", "rows.csv"]) == 2
+    assert Path("rows.csv").read_text() == ROWS
+
+
 def test_a_schedule_does_not_replace_the_file_that_it_is_made_from(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("s.yaml").write_text("name: s\nrounds: 2\ndata: {dataset: synthetic, clients: 2}\nmodel: linear\n")

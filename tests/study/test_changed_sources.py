@@ -62,6 +62,11 @@ def project(tmp_path, monkeypatch):
     forget_modules()
 
 
+@pytest.fixture(autouse=True)
+def studies_train_their_own_runs():
+    """Let studies copy runs, as they do outside the tests."""
+
+
 def forget_modules():
     for name in [name for name in sys.modules if name.startswith("lab_common")]:
         del sys.modules[name]
@@ -92,6 +97,13 @@ def test_other_data_train_again_and_the_outdated_run_stays(data):
     assert {*fedsim.load("runs/study").run} == {second.summary["run"]}
     write_rows(1)
     assert compare(data=data).summary["run"] == first.summary["run"]
+
+
+def test_another_study_copies_a_run_only_if_all_its_data_were_compared():
+    lazy = SCENARIO["data"] | {"dataset": "./mine.py:read_lazily", "lazy": True}
+    for data, is_copied in ((SCENARIO["data"], True), (lazy, False)):
+        compare(data=data)
+        assert ("copied_from" in compare("runs/other", data=data).summary) == is_copied
 
 
 def test_an_interrupted_run_does_not_continue_on_other_data():

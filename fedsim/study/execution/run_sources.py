@@ -16,9 +16,10 @@ from typing import Any
 
 from fedsim.core import ClientData, FedsimError, ScenarioError
 from fedsim.core.run_files import METADATA_FILE
-from fedsim.engine.run.data_hash import has_unhashed_data, hash_loaded_data
+from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_loaded_data
 from fedsim.plugins.outside_imports import find_outside_imports
 from fedsim.plugins.stale_modules import find_files_edited_since_import
+from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import SOURCES_KEY
 from fedsim.run_folder.state import read_json
 from fedsim.scenario import Scenario
@@ -79,9 +80,12 @@ class SourceCheck:
         return "" if now is None or now == stored.get("data") else "the loaded data have changed"
 
     def is_same_data(self, folder: Path, scenario: Scenario, data_key: object) -> bool:
-        """Return whether a run is known to have had today's data."""
+        """Return whether a run is known to have had today's data. An equal sample does not show that."""
+        if not has_unhashed_data(scenario):
+            return True
+        has_whole_hash = bool(read_summary(folder).get(DATA_HASH_KEY))
         stored = read_json(folder / METADATA_FILE).get(SOURCES_KEY) or {}
-        return not has_unhashed_data(scenario) or stored.get("data", "") == self._hash_data(scenario, data_key)
+        return has_whole_hash and stored.get("data", "") == self._hash_data(scenario, data_key)
 
     def _hash_data(self, scenario: Scenario, key: object) -> str | None:
         for known, digest in self._data_hashes:
