@@ -12,6 +12,7 @@ import numpy.typing as npt
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
+from fedsim.data.reading.likely_codes import find_likely_codes
 from fedsim.data.reading.similar_labels import group_similar_names
 from fedsim.plugins.dataset_cache import (
     CachedExamples,
@@ -345,7 +346,6 @@ def _add_target_column(x: Any, y: Any) -> Any:
 
 
 def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
-    from fedsim.data.reading.table_codes import find_likely_codes
     from fedsim.data.reading.table_times import find_time_column_of_frame
 
     data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
