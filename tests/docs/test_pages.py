@@ -108,7 +108,7 @@ def test_settings_in_tables_are_valid(page: str) -> None:
 
 def test_plugin_page_lists_every_entry_point_group() -> None:
     sources = [path.read_text() for folder in ("fedsim", "strategies") for path in (ROOT / folder).rglob("*.py")]
-    groups = {group for text in sources for group in re.findall(r'^[A-Z_]+ = \w+\(\s*"(fedsim\.\w+)",', text, re.M)}
+    groups = {group for text in sources for group in re.findall(r'^[A-Z]\w+ = \w+\(\s*"(fedsim\.\w+)",', text, re.M)}
     listed = re.findall(r"`(fedsim\.\w+)` \|$", (DOCS / "how-to/plugins.md").read_text(), re.MULTILINE)
     assert set(listed) == groups
 
