@@ -79,16 +79,16 @@ def train_plainly(name, settings_by_round):
         progress = 1 - (1 - rate) ** settings["client.local_steps"]
         delta, count = progress * (CENTERS - x), max(len(cohort), 1)
         weights = np.array([[np.mean(own or [1])] for own in intervals])
+        rescaled = stored * rate / stored_rate
         if name == "fedavg":
             x = x + settings.get("strategy.server_lr", 1) * delta[cohort].sum(0) / count
         elif name == "fedvarp":
-            rescaled = stored * rate / stored_rate
             x = x + rescaled.mean(0) + (delta - rescaled)[cohort].sum(0) / count
         elif name == "fedstale":
             beta = settings.get("strategy.beta", 0.5)
             if settings.get("strategy.probabilities") != "estimated":
                 weights = 1 / np.array(settings["participation.probabilities"])[:, None]
-            x = x + beta * stored.mean(0) + (weights * (delta - beta * stored))[cohort].sum(0) / 4
+            x = x + beta * rescaled.mean(0) + (weights * (delta - beta * rescaled))[cohort].sum(0) / 4
         elif name == "fedau":
             x = x + (weights * delta)[cohort].sum(0) / 4
         else:
@@ -142,7 +142,8 @@ def test_more_rounds_give_the_bits_of_the_uninterrupted_run(keys, train):
     ],
 )
 def test_a_change_equals_a_plain_loop(name, options, keys, train):
-    first = FIRST | options | ({"strategy.topology.kind": "complete"} if name == "gossip" else {})
+    plain = {"strategy.preset": "plain", "strategy.topology.kind": "complete", "strategy.mean_of": "all"}
+    first = FIRST | options | (plain if name == "gossip" else {})
     child = branch(train(first | {"strategy.name": name}, QUADRATIC), keys | {"rounds": 12})
     assert_equals_plain_loop(child, name, [first] * 6 + [first | keys] * 6)
 
