@@ -11,7 +11,7 @@ from torch import nn
 
 import fedsim
 from fedsim.clients.feature_cache import FeatureCache
-from fedsim.core import CapacityError, ClientHooks
+from fedsim.core import CapacityError, ClientHooks, ScenarioError
 from fedsim.models.modules.frozen_backbone import find_frozen_backbone
 from fedsim.models.pretrained.files import _allowing_unmatched_patterns
 from fedsim.plugins.source_files import is_library_file
@@ -101,15 +101,15 @@ def classifier(log: bool = False):
     return nn.Sequential(nn.Linear(4, 3), nn.LogSoftmax(1) if log else nn.Tanh())
 
 
-@pytest.mark.parametrize("log", [False, True])
-def test_fedrs_warns_about_log_probabilities(run, caplog, log):
-    run({"strategy": {"name": "fedrs"}}, model={"name": classifier, "log": log})
-    assert ("log_softmax" in caplog.text) == log
+def test_fedrs_refuses_log_probabilities(run):
+    run({"strategy": {"name": "fedrs"}}, model={"name": classifier, "log": False})
+    with pytest.raises(ScenarioError, match="log_softmax"):
+        run({"strategy": {"name": "fedrs"}}, model={"name": classifier, "log": True})
 
 
-def test_a_share_of_no_example_is_named(run, caplog):
-    run({"attack": {"kind": "backdoor", "clients": [1], "poison": 0.01}})
-    assert "attack.poison" in caplog.text
+def test_a_share_of_no_example_is_refused(run):
+    with pytest.raises(ScenarioError, match=r"attack\.poison"):
+        run({"attack": {"kind": "backdoor", "clients": [1], "poison": 0.01}})
 
 
 class PerExample(ClientHooks):
