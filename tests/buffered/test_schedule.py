@@ -225,6 +225,7 @@ def test_plan_predicts_number_of_model_versions(tmp_path):
 def test_default_server_does_not_change_scenario_hash():
     from fedsim.scenario import scenario_hash
 
-    absent = {key: value for key, value in scenario().items() if key != "server"}
+    buffered = scenario() | {"strategy": {"name": "fedavg"}}
+    absent = {key: value for key, value in buffered.items() if key != "server"}
     assert scenario_hash(read(absent | {"server": {"kind": "rounds"}}, {})) == scenario_hash(read(absent, {}))
-    assert scenario_hash(read(scenario(), {})) != scenario_hash(read(absent, {}))
+    assert scenario_hash(read(buffered, {})) != scenario_hash(read(absent, {}))

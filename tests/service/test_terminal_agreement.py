@@ -28,6 +28,7 @@ pytestmark = pytest.mark.slow
 SCENARIO = {
     "name": "small",
     "rounds": 8,
+    "data_seed": 1,
     "data": {"dataset": "synthetic", "clients": 8, "dimension": 5, "classes": 3, "examples": 24, "test_examples": 60},
     "model": "linear",
     "participation": {"kind": "bernoulli", "probabilities": 0.6},
