@@ -11,7 +11,9 @@ import pytest
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.rng import create_generator
 from fedsim.data.digits import Digits
+from fedsim.data.partitions import assignment
 from fedsim.data.partitions.assignment import NO_CLIENT, sort_examples_by_label
+from fedsim.data.partitions.classes import Classes
 from fedsim.data.partitions.config import PooledDataPartition
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
@@ -68,7 +70,7 @@ def test_label_shares_and_probabilities_equal_the_reference_code() -> None:
 
 
 def test_a_label_with_zero_shares_is_divided_evenly() -> None:
-    owners = assign_examples_by_label_shares(np.zeros(4, np.int64), np.zeros((2, 1)), np.arange(4))
+    owners = assign_examples_by_label_shares(np.zeros(4, np.int64), lambda: [np.zeros((2, 1))], np.arange(4))
     assert owners.tolist() == [0, 0, 1, 1]
 
 
@@ -212,3 +214,11 @@ def test_partitions_nest_in_a_scenario(tmp_path: Path) -> None:
     inner = "{kind: label_swap, share: 0.5, of: {kind: similarity, share: 0.3}}"
     found = load(write_scenario(tmp_path, f"{{kind: fraction, share: 0.5, of: {inner}}}"))
     assert found.data.load(1).num_examples.sum() == 719
+
+
+@pytest.mark.parametrize("partition", [Classes(per_client=3), LabelShares(alpha=0.01), LabelShares(alpha=2.0)])
+def test_drawing_the_clients_in_blocks_changes_no_assignment(partition, monkeypatch):
+    labels = CIFAR[::50]
+    whole = partition.assign_clients(labels, 37, seed=1)
+    monkeypatch.setattr(assignment, "_BLOCK_CELLS", 50)
+    np.testing.assert_array_equal(partition.assign_clients(labels, 37, seed=1), whole)

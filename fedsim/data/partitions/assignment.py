@@ -17,6 +17,7 @@ from fedsim.core.rng import create_generator
 Ints = npt.NDArray[np.int64]
 NO_CLIENT = -1
 """The client index that marks an example which no client gets."""
+_BLOCK_CELLS = 1 << 18
 
 
 def group_examples_by_client(owners: Ints, clients: int) -> tuple[Ints, Ints]:
@@ -119,3 +120,9 @@ def fill_clients_to_minimum_size(owners: Ints, clients: int, minimum: int, seed:
     moved = owners.copy()
     moved[create_generator(seed, "partition.gifts").permutation(donated)] = np.repeat(np.arange(clients), missing)
     return moved
+
+
+def split_clients_into_blocks(clients: int, classes: int) -> list[Ints]:
+    """Return the IDs in blocks, for each of which an array of clients by classes takes only a few megabytes."""
+    size = max(1, _BLOCK_CELLS // classes)
+    return np.split(np.arange(clients), range(size, clients, size))

@@ -10,8 +10,14 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core import ScenarioError
-from fedsim.core.rng import Mask, create_generator
-from fedsim.data.partitions.assignment import NO_CLIENT, Ints, check_enough_examples, sort_examples_by_label
+from fedsim.core.rng import create_generator
+from fedsim.data.partitions.assignment import (
+    NO_CLIENT,
+    Ints,
+    check_enough_examples,
+    sort_examples_by_label,
+    split_clients_into_blocks,
+)
 from fedsim.data.partitions.config import PooledDataPartition
 
 log = logging.getLogger(__name__)
@@ -35,11 +41,12 @@ class Classes(PooledDataPartition):
         """Return the client of each example, or -1 if no client holds its class."""
         check_enough_examples(len(labels), clients, self.per_client)
         classes, counts = np.unique(labels, return_counts=True)
-        holds = self._draw_classes(clients, len(classes), seed)
+        held = self._draw_classes(clients, len(classes), seed).reshape(-1)
+        holder_counts = np.bincount(held, minlength=len(classes))
+        holders_by_class = np.split(np.argsort(held, kind="stable") // self.per_client, np.cumsum(holder_counts)[:-1])
         owners = np.full(len(labels), NO_CLIENT, np.int64)
         by_class = np.split(sort_examples_by_label(labels, seed), np.cumsum(counts)[:-1])
-        for label, examples, is_holder in zip(classes, by_class, holds.T, strict=True):
-            holders = np.flatnonzero(is_holder)
+        for label, examples, holders in zip(classes, by_class, holders_by_class, strict=True):
             if len(holders) > len(examples):
                 raise ScenarioError(
                     f"data.partition.per_client: {len(holders)} clients hold class {label}, which has only "
@@ -47,7 +54,7 @@ class Classes(PooledDataPartition):
                 )
             if len(holders):
                 owners[examples] = holders[np.arange(len(examples)) % len(holders)]
-        if unused := classes[~holds.any(axis=0)].tolist():
+        if unused := classes[holder_counts == 0].tolist():
             text = "data.partition.per_client: no client trains on %d of the classes, such as %d; use more clients"
             log.warning(text, len(unused), unused[0])
         return owners
@@ -57,13 +64,15 @@ class Classes(PooledDataPartition):
         """One example of each class."""
         return self.per_client
 
-    def _draw_classes(self, clients: int, classes: int, seed: int) -> Mask:
+    def _draw_classes(self, clients: int, classes: int, seed: int) -> Ints:
+        """Return each client's classes, as (clients, per_client)."""
         if self.per_client > classes:
             text = f"must be at most the number of classes, {classes}, got {self.per_client}"
             raise ScenarioError(f"data.partition.per_client: {text}")
-        ids = np.arange(clients)
-        priorities = create_generator(seed, "partition.classes").random((clients, classes))
-        priorities[ids, ids % classes] = -1
-        holds = np.zeros((clients, classes), bool)
-        holds[ids[:, None], np.argsort(priorities, axis=1)[:, : self.per_client]] = True
-        return holds
+        generator = create_generator(seed, "partition.classes")
+        held = np.empty((clients, self.per_client), np.int64)
+        for ids in split_clients_into_blocks(clients, classes):
+            priorities = generator.random((len(ids), classes))
+            priorities[ids - ids[0], ids % classes] = -1
+            held[ids] = np.argsort(priorities, axis=1)[:, : self.per_client]
+        return held

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -15,6 +16,7 @@ from fedsim.data.partitions.assignment import (
     check_enough_examples,
     fill_clients_to_minimum_size,
     sort_examples_by_label,
+    split_clients_into_blocks,
 )
 from fedsim.data.partitions.config import PooledDataPartition
 
@@ -33,7 +35,7 @@ class LabelShares(PooledDataPartition):
 
     >>> shares = np.array([[1.0, 0.0], [0.5, 0.5], [0.5, 0.5]])
     >>> labels = np.array([0, 1, 0, 1, 0, 0])
-    >>> assign_examples_by_label_shares(labels, shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
+    >>> assign_examples_by_label_shares(labels, lambda: [shares], order=np.array([0, 2, 4, 5, 1, 3])).tolist()
     [0, 1, 0, 2, 1, 2]
     """
 
@@ -49,9 +51,14 @@ class LabelShares(PooledDataPartition):
         """Return the index of the client that gets each training example."""
         check_enough_examples(len(labels), clients, self.min_examples)
         classes = int(labels.max()) + 1
-        shares = create_generator(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
+
+        def draw_shares() -> Iterator[Vector]:
+            generator = create_generator(seed, "partition.label_shares")
+            for ids in split_clients_into_blocks(clients, classes):
+                yield generator.dirichlet(np.full(classes, self.alpha), len(ids))
+
         return fill_clients_to_minimum_size(
-            assign_examples_by_label_shares(labels, shares, sort_examples_by_label(labels, seed)),
+            assign_examples_by_label_shares(labels, draw_shares, sort_examples_by_label(labels, seed)),
             clients,
             self.min_examples,
             seed,
@@ -63,23 +70,41 @@ class LabelShares(PooledDataPartition):
         return self.min_examples
 
 
-def assign_examples_by_label_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
+def assign_examples_by_label_shares(labels: Ints, list_shares: Callable[[], Iterable[Vector]], order: Ints) -> Ints:
     """Divide each label's examples among the clients in given proportions, and return each example's client.
 
     Parameters
     ----------
-    shares : `shares[i, c]` is proportional to the number of examples with label c that client i gets.
+    list_shares : returns the shares in blocks of clients, the same in each call. The entry [i, c] is proportional to
+        the number of examples with label c that client i gets.
     order : the example indices, sorted by label.
     """
-    totals = shares.sum(axis=0)
+    counts = np.bincount(labels)
+    totals = np.zeros(len(counts))
+    clients = 0
+    for shares in list_shares():
+        totals = _accumulate(totals, shares)[-1]
+        clients += len(shares)
     # If all shares of a label have underflowed to zero, its examples are divided evenly.
-    shares = np.where(totals > 0, shares, 1.0)
-    cumulative = np.cumsum(shares, axis=0) / shares.sum(axis=0)
-    cumulative[-1] = 1.0  # Otherwise rounding could leave the last example without an owner.
+    has_shares = totals > 0
+    totals = np.where(has_shares, totals, clients)
+    sums = np.zeros(len(counts))
+    cells = []
+    first = 0
+    for shares in list_shares():
+        cumulative = _accumulate(sums, np.where(has_shares, shares, 1.0))
+        sizes = np.diff(np.rint(counts * (cumulative / totals)).astype(np.int64), axis=0)
+        rows, columns = sizes.nonzero()
+        cells.append((first + rows, columns, sizes[rows, columns]))
+        sums = cumulative[-1]
+        first += len(shares)
+    holders, held, sizes = map(np.concatenate, zip(*cells, strict=True))
+    by_label = np.argsort(held, kind="stable")
     owners = np.empty(len(labels), np.int64)
-    start = 0
-    for label, count in enumerate(np.bincount(labels, minlength=shares.shape[1]).tolist()):
-        ends = np.rint(count * cumulative[:, label]).astype(np.int64)
-        owners[order[start : start + count]] = np.repeat(np.arange(len(shares)), np.diff(ends, prepend=0))
-        start += count
+    owners[order] = np.repeat(holders[by_label], sizes[by_label])
     return owners
+
+
+def _accumulate(start: Vector, rows: Vector) -> Vector:
+    """Return `start`, and the running sum after each row."""
+    return np.vstack([start, rows]).cumsum(axis=0)
