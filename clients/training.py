@@ -18,6 +18,7 @@ from fedsim.clients.augment import check_image_shape
 from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs, UserTrainingCodeKernel
 from fedsim.clients.device_arrays import view_tensor_as_array
+from fedsim.clients.fisher_by_layer import compute_fisher_by_layer
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
@@ -436,7 +437,11 @@ class Trainer:
             parts = torch.split(local, list(self.layout.sizes))
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
             weights = {name: part.view(shape) for name, part, shape in shapes}
-            total = compute_fisher_information(self._fisher_module, self._loss, weights, x)
+            # User code might mix a batch's examples.
+            is_built_in = not (self._config.is_custom_module or self._loss.is_custom)
+            total = compute_fisher_by_layer(self._fisher_module, self._loss, weights, x) if is_built_in else None
+            if total is None:
+                total = compute_fisher_information(self._fisher_module, self._loss, weights, x)
             fisher[row] = view_tensor_as_array((total / len(x)).float())
         return fisher
 

@@ -11,11 +11,13 @@ import torch
 from torch.nn.functional import log_softmax
 
 import fedsim
+from fedsim.clients.fisher_by_layer import compute_fisher_by_layer
 from fedsim.clients.training import Trainer
 from fedsim.core import Cohort, LocalTrainingConfig, Population, ScenarioError
 from fedsim.core.client_hooks import ClientHookInputs, TrainedClients
 from fedsim.data.digits import Digits
 from fedsim.engine.run.run import resume
+from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.modules.fisher_information import compute_fisher_information
 from fedsim.scenario import from_dict
@@ -91,6 +93,16 @@ def test_information_is_the_expectation_over_all_classes() -> None:
     torch.testing.assert_close(compute_fisher_information(module, Bce(), weights, x).float()[:12].view(4, 3), yes_or_no)
     squares = compute_fisher_information(module, Mse(), weights, x).float()
     torch.testing.assert_close(squares, torch.cat([x.square().sum(0).repeat(4), torch.full((4,), 6.0)]))
+
+
+@pytest.mark.parametrize("loss", [CrossEntropy(), Bce(), Mse()])
+def test_the_layers_factors_give_the_information_of_the_jacobians(loss) -> None:
+    module = Cnn(channels=(2,), dense=(4,)).build_module((1, 4, 4), 3)
+    generator = torch.Generator().manual_seed(0)
+    weights = {name: torch.randn(w.shape, generator=generator) / 3 for name, w in module.named_parameters()}
+    x = torch.randn(35, 1, 4, 4, generator=generator)
+    expected = compute_fisher_information(module, loss, weights, x)
+    np.testing.assert_allclose(compute_fisher_by_layer(module, loss, weights, x), expected, rtol=1e-4, atol=1e-7)
 
 
 def test_fisher_information_does_not_depend_on_other_clients() -> None:

@@ -70,25 +70,13 @@ def _is_plain_convolution(layer: nn.Module) -> bool:
 def sum_clipped_by_layer(
     layers: list[Layer], compute_losses: Callable[[], Tensor], bound: float, total: Tensor
 ) -> Tensor | None:
-    """Add the sum to the flat `total`, and return the examples' losses.
-
-    Return None unless every layer runs once, on one row for each example.
-    """
-    calls: dict[nn.Module, list[tuple[Tensor, Tensor]]] = {layer: [] for layer in layers}
-
-    def record(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
-        calls[layer].append((inputs[0].detach(), output))
-
-    with ExitStack() as stack, torch.enable_grad():
-        for layer in layers:
-            stack.enter_context(layer.register_forward_hook(record))
-        losses = compute_losses()
-        loss = losses.sum()
-    if not all(_ran_once_on_batch(layer, calls[layer], len(losses)) for layer in layers):
+    """Add the sum to the flat `total`, and return the examples' losses, or None as `record_layers` does."""
+    recorded = record_layers(layers, compute_losses)
+    if recorded is None:
         return None
-    inputs, outputs = zip(*(calls[layer][0] for layer in layers), strict=True)
-    gradients = torch.autograd.grad(loss, outputs)
-    terms = [term for parts in zip(layers, inputs, gradients, strict=True) for term in _factor_gradients(*parts)]
+    losses, inputs, outputs = recorded
+    gradients = torch.autograd.grad(losses, outputs, torch.ones_like(losses))
+    terms = [term for parts in zip(layers, inputs, gradients, strict=True) for term in factor_gradients(*parts)]
     norms = torch.stack([_compute_norms(left, right) for left, right in terms])
     factors = _compute_factors(torch.linalg.vector_norm(norms, dim=0), bound)
     sizes = [weight.numel() for layer in layers for weight in layer.parameters()]
@@ -101,6 +89,28 @@ def sum_clipped_by_layer(
     return losses.detach()
 
 
+def record_layers(
+    layers: list[Layer], compute: Callable[[], Tensor]
+) -> tuple[Tensor, tuple[Tensor, ...], tuple[Tensor, ...]] | None:
+    """Return a result with one row for each example, and the layers' inputs and outputs.
+
+    Return None unless every layer runs once, on one row for each example.
+    """
+    calls: dict[nn.Module, list[tuple[Tensor, Tensor]]] = {layer: [] for layer in layers}
+
+    def record(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+        calls[layer].append((inputs[0].detach(), output))
+
+    with ExitStack() as stack, torch.enable_grad():
+        for layer in layers:
+            stack.enter_context(layer.register_forward_hook(record))
+        result = compute()
+    if not all(_ran_once_on_batch(layer, calls[layer], len(result)) for layer in layers):
+        return None
+    inputs, outputs = zip(*(calls[layer][0] for layer in layers), strict=True)
+    return result, inputs, outputs
+
+
 def _ran_once_on_batch(layer: Layer, calls: list[tuple[Tensor, Tensor]], size: int) -> bool:
     if len(calls) != 1:
         return False
@@ -109,7 +119,7 @@ def _ran_once_on_batch(layer: Layer, calls: list[tuple[Tensor, Tensor]], size: i
     return x.ndim == layer.weight.ndim and len(x) == size and torch_private.get_version(output) == 0
 
 
-def _factor_gradients(layer: Layer, x: Tensor, gradient: Tensor) -> list[tuple[Tensor, Tensor | None]]:
+def factor_gradients(layer: Layer, x: Tensor, gradient: Tensor) -> list[tuple[Tensor, Tensor | None]]:
     """Return each parameter's per-example gradients as rows, or as two factors whose rows' outer products they are."""
     weight: tuple[Tensor, Tensor | None]
     if isinstance(layer, nn.Linear):
