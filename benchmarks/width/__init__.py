@@ -5,5 +5,6 @@ has 100 examples, mostly of a few classes. Only the cases of metrics evaluate, a
 
 A case's *cost* is the CPU time of its round over that of FedAvg's. Its *speed* is the CPU time of a plain PyTorch loop
 of the same method over fedsim's. Both are medians of three turns of a few rounds, after one turn to warm up. The plain
-loop takes its turns between fedsim's, in a process of its own, and must end with the same weights.
+loop takes its turns between fedsim's, in a process of its own. A further run of two rounds checks that both
+sides compute the same weights.
 """

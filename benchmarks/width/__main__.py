@@ -17,7 +17,7 @@ from benchmarks.width.plain_loops import LOOPS
 from benchmarks.width.timing import TURNS, Timing, measure
 
 HEADLINE = "objective:fedlc", "objective:fedntd", "objective:moon", "hook:fedsam", "manual:moon"
-MAX_ERROR = 0.02
+MAX_ERROR = 0.01
 """Rounding moves the weights by about 1e-6 of their way, and by more once it has flipped a ReLU."""
 CHEAP = 2.0
 """The saved table only counts the cases that stay below this cost."""

@@ -27,7 +27,7 @@ TURNS = 3
 
 @dataclass
 class Timing:
-    """The CPU seconds of a round in each turn, and the distance between the two final models over their movement."""
+    """The CPU seconds of a round in each turn, and the distance between the two sides' weights over their movement."""
 
     ours: list[float] = field(default_factory=list)
     plain: list[float] = field(default_factory=list)
@@ -42,8 +42,7 @@ class Timing:
         return float(np.median(np.divide(self.plain, self.ours)))
 
 
-def measure(name: str, case: Case, network: Network, cohort: int, folder: Path, **overrides: Any) -> Timing:
-    """Run a case. `overrides` are those of `fedsim.run`."""
+def measure(name: str, case: Case, network: Network, cohort: int, folder: Path) -> Timing:
     kind = LOOPS.get(name)
     length = 1 if kind is Fisher else network.rounds
     generator = np.random.default_rng(1)
@@ -51,15 +50,9 @@ def measure(name: str, case: Case, network: Network, cohort: int, folder: Path, 
     rounds = (1 + TURNS) * length + 1
     cohorts = [sorted(generator.choice(CLIENTS, cohort, replace=False).tolist()) for _ in range(rounds)]
     data = write_data(folder, network.shape, case.targets)
-    start = create_initial_weights(network)
-    if kind is not None:
-        get_plain_process().create(kind, data, network.model.get("hidden"), start, WORK["lr"])
-    timing = Timing()
+    timing = Timing(error=0.0 if kind is None else compare_weights(kind, case, network, data))
+    loop = None if kind is None else PlainLoop(kind, network, data, cohorts)
     mark = 0.0
-
-    def run_plain_round(round: int) -> float:
-        draws = {client: draw_steps(kind, round, client, len(start)) for client in cohorts[round - 1]}
-        return get_plain_process().call("run_round", draws).cpu_s
 
     def end_round(round: int, metrics: Mapping[str, Any]) -> None:
         nonlocal mark
@@ -69,21 +62,42 @@ def measure(name: str, case: Case, network: Network, cohort: int, folder: Path, 
         mark = time.process_time()
         # The time of fedsim's background threads still counts for fedsim.
         began = time.thread_time()
-        if kind is not None:
-            timing.plain.append(sum(map(run_plain_round, range(round - length + 1, round + 1))) / length)
+        if loop is not None:
+            timing.plain.append(sum(map(loop.run_round, range(round - length + 1, round + 1))) / length)
         mark += time.thread_time() - began
 
     with tempfile.TemporaryDirectory(dir=folder) as out:
-        scenario = build_scenario(case, network, data, cohorts)
-        run = fedsim.run(scenario, out=Path(out, "run"), callbacks=end_round, **overrides)
-        assert run.status == "completed", (name, run.status)
-        if kind is not None:
-            run_plain_round(rounds)
-            client = cohorts[-1][0]
-            theirs = get_plain_process().call("read_weights", client).result
-            ours = parameters_to_vector(run.load_model(client if kind is FedProto else None).parameters())
-            timing.error = float(np.linalg.norm(ours.detach().numpy() - theirs) / np.linalg.norm(theirs - start))
+        run = fedsim.run(build_scenario(case, network, data, cohorts), out=Path(out, "run"), callbacks=end_round)
+    assert run.status == "completed", (name, run.status)
     return Timing(timing.ours[1:], timing.plain[1:], timing.error)
+
+
+def compare_weights(kind: type, case: Case, network: Network, data: Path) -> float:
+    """Return the error after two rounds. Over a longer run, the rounding of a convolutional network grows too much."""
+    cohorts = [[0, 1], [1, 2]]
+    loop = PlainLoop(kind, network, data, cohorts)
+    loop.run_round(1)
+    loop.run_round(2)
+    theirs = get_plain_process().call("read_weights", 1).result
+    with tempfile.TemporaryDirectory(dir=data.parent) as out:
+        run = fedsim.run(build_scenario(case, network, data, cohorts), out=Path(out, "run"))
+        ours = parameters_to_vector(run.load_model(1 if kind is FedProto else None).parameters())
+    return float(np.linalg.norm(ours.detach().numpy() - theirs) / np.linalg.norm(theirs - loop.start))
+
+
+class PlainLoop:
+    """Starts a plain loop in its process, and hands it fedsim's draws."""
+
+    def __init__(self, kind: type, network: Network, data: Path, cohorts: list[list[int]]) -> None:
+        self.start = create_initial_weights(network)
+        self._kind = kind
+        self._cohorts = cohorts
+        get_plain_process().create(kind, data, network.model.get("hidden"), self.start, WORK["lr"])
+
+    def run_round(self, round: int) -> float:
+        """Return the CPU seconds."""
+        draws = {client: draw_steps(self._kind, round, client, len(self.start)) for client in self._cohorts[round - 1]}
+        return get_plain_process().call("run_round", draws).cpu_s
 
 
 def create_initial_weights(network: Network) -> np.ndarray:
@@ -92,7 +106,7 @@ def create_initial_weights(network: Network) -> np.ndarray:
     return model.create_initial_parameters(layout, 0)
 
 
-def draw_steps(kind: type | None, round: int, client: int, size: int) -> list[Draw]:
+def draw_steps(kind: type, round: int, client: int, size: int) -> list[Draw]:
     """Repeat the random draws of a client's round in fedsim."""
     work = LocalTrainingConfig(**WORK)
     batches = draw_batches(work, 0, round, np.array([client]), np.array([EXAMPLES])).positions[0]

@@ -173,7 +173,7 @@ class KernelFactory:
         self.library_problem = library.find_library_problem()
         if self.library_problem is not None:
             raise UnsupportedError(self.library_problem)
-        is_small = not (needs_python or self.work.has_gradient_hooks) and selection.is_small(module)
+        is_small = not (needs_python or self.work.runs_hooks_in_turn) and selection.is_small(module)
         choice = KernelChoice(
             "native", 1, f"version {library.VERSION} of the C library", native=plan, is_small=is_small
         )

@@ -146,8 +146,8 @@ class LocalTrainingConfig(TracksExplicitKeys):
     """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
     has_plain_steps: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether it is known that no method runs Python code in each local step."""
-    has_gradient_hooks: bool = field(default=False, repr=False, metadata={"internal": True})
-    """Whether a hook changes the loss or the gradient of each local step."""
+    runs_hooks_in_turn: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether hooks change the loss or the gradient, and would gain nothing from PyTorch's lanes."""
     feature_layers: tuple[str | None, ...] = field(default=(), repr=False, metadata={"internal": True})
     """The `feature_layer` of each hook that has one."""
     tolerates_nonfinite: bool = field(default=False, repr=False, metadata={"internal": True})

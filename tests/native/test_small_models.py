@@ -53,6 +53,13 @@ def test_auto_takes_the_library_unless_a_lane_saves_python(sections, kernel, sce
     assert build_experiment(from_dict(scenario | SMALL | sections)).trainer.kernel_choice.kernel == kernel
 
 
+@pytest.mark.parametrize(("size", "kernel"), [(19, "native"), (20, "dense")])
+def test_a_hook_on_the_loss_gets_lanes_if_a_node_has_many_participants(size, kernel, scenario):
+    data = scenario["data"] | {"partition": "iid", "clients": 24}
+    sections = {"data": data, "strategy": "fedlc", "participation": {"kind": "full", "select": {"size": size}}}
+    assert build_experiment(from_dict(scenario | SMALL | sections)).trainer.kernel_choice.kernel == kernel
+
+
 def test_a_run_that_began_on_pytorch_keeps_its_kernel(scenario):
     new = from_dict(scenario | SMALL)
     old = replace(new, client=replace(new.client, began_on_pytorch=True))

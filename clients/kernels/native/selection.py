@@ -31,8 +31,7 @@ def prefers_native(work: LocalTrainingConfig, module: nn.Module, *, to_lanes: bo
     """Whether to try the library, even if Python then runs in each step of each client."""
     if work.kernel != "auto":
         return work.kernel == "native"
-    # In a lane, a hook on the loss or the gradient needs `vmap`, whose overhead is that of a dozen clients' steps.
-    gains_from_lanes = to_lanes and is_small(module) and not (work.has_gradient_hooks and work.lane_bytes is None)
+    gains_from_lanes = to_lanes and is_small(module) and not (work.runs_hooks_in_turn and work.lane_bytes is None)
     return not work.began_on_pytorch and work.lane == "auto" and not gains_from_lanes
 
 

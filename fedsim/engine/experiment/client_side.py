@@ -14,7 +14,16 @@ from fedsim.clients.hooks import assemble_hooks
 from fedsim.clients.hooks.round_counts import CountSteps
 from fedsim.clients.kernels.native.selection import refuse_if_required
 from fedsim.clients.uplink_compression import UplinkSettings
-from fedsim.core import ClientData, ClientHooks, ClientSetup, Layout, LocalTrainingConfig, Population, Rule
+from fedsim.core import (
+    ClientData,
+    ClientHooks,
+    ClientSetup,
+    Layout,
+    LocalTrainingConfig,
+    ParticipationProcess,
+    Population,
+    Rule,
+)
 from fedsim.core.client_hooks import STEP_METHODS, overrides
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.contracts import Ids
@@ -38,9 +47,13 @@ if TYPE_CHECKING:
 
 RecordedScalars = Mapping[tuple[int, int], Any]
 """The float32 scalars (n,) that the clients sent in a run, by round and client."""
+MIN_HOOKED_LANE = 10
+"""In a lane, a hook on the loss or the gradient runs under `vmap`, which pays from about this many clients on."""
 
 
-def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *, is_new: bool) -> LocalTrainingConfig:
+def choose_kernels(
+    scenario: Scenario, work: LocalTrainingConfig, device: str, *, is_new: bool, process: ParticipationProcess
+) -> LocalTrainingConfig:
     """Return `work` with the kernels that the hooks and the device allow. `is_new` is false for a stored run."""
     attack = scenario.attack
     poisons = attack is not None and attack.defines("poison_batch")
@@ -62,8 +75,19 @@ def choose_kernels(scenario: Scenario, work: LocalTrainingConfig, device: str, *
         work,
         feature_layers=layers,
         has_plain_steps=not _acts_on_each_step(scenario, hooks),
-        has_gradient_hooks=any(overrides(hook, "adjust_loss", "adjust_gradient") for hook in hooks),
+        runs_hooks_in_turn=_runs_hooks_in_turn(scenario, hooks, process),
     )
+
+
+def _runs_hooks_in_turn(scenario: Scenario, hooks: tuple[ClientHooks, ...], process: ParticipationProcess) -> bool:
+    acting = [hook for hook in hooks if overrides(hook, "adjust_loss", "adjust_gradient")]
+    if not acting:
+        return False
+    probabilities = process.probabilities
+    # `vmap` cannot batch the gradients of single examples.
+    if probabilities is None or any(hook.replaces_gradient for hook in acting):
+        return True
+    return round(float(probabilities.sum())) < MIN_HOOKED_LANE * scenario.count_nodes(len(probabilities))
 
 
 def _acts_on_each_step(scenario: Scenario, hooks: tuple[ClientHooks, ...]) -> bool:

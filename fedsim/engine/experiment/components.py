@@ -199,7 +199,9 @@ class Experiment:
             )
 
     def _choose_client_work(self) -> LocalTrainingConfig:
-        return client_side.choose_kernels(self.scenario, self.local_training, self.device, is_new=not self.is_stored)
+        return client_side.choose_kernels(
+            self.scenario, self.local_training, self.device, is_new=not self.is_stored, process=self.process
+        )
 
     @cached_property
     def custom_local_training(self) -> CustomTrainingFactory | None:
