@@ -14,11 +14,9 @@ from benchmarks import width
 from benchmarks.report import publish, table
 from benchmarks.width.cases import CLIENTS, NETWORKS, Case, Network, find_cases
 from benchmarks.width.plain_loops import LOOPS
-from benchmarks.width.timing import TURNS, Timing, measure
+from benchmarks.width.timing import MAX_ERROR, TURNS, Timing, measure
 
 HEADLINE = "objective:fedlc", "objective:fedntd", "objective:moon", "hook:fedsam", "manual:moon"
-MAX_ERROR = 0.01
-"""Rounding moves the weights by about 1e-6 of their way, and by more once it has flipped a ReLU."""
 CHEAP = 2.0
 """The saved table only counts the cases that stay below this cost."""
 

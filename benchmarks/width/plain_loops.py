@@ -265,18 +265,20 @@ class Focus(FedAvg):
 class Fisher(FedAvg):
     def run_round(self, draws: dict[int, list[Draw]]) -> None:
         state = self.server.state_dict()
-        totals, moves = ({name: torch.zeros_like(value) for name, value in state.items()} for _ in range(2))
+        totals, moves, means = ({name: torch.zeros_like(value) for name, value in state.items()} for _ in range(3))
         for client, steps in draws.items():
             self.model.load_state_dict(state)
             self.train(client, steps)
             trained = self.model.state_dict()
+            for name, mean in means.items():
+                mean.add_(trained[name] - state[name], alpha=1 / len(draws))
             for x in self.x[self.rows[client]].split(4):
                 for name, rows in vmap(jacrev(self.compute_scores), (None, 0))(trained, x).items():
                     fisher = rows.square().sum((0, 1))
                     totals[name] += fisher
                     moves[name] += fisher * (trained[name] - state[name])
         for name, weight in state.items():
-            weight += moves[name] / totals[name].clamp(min=1e-30)
+            weight += torch.where(totals[name] > 0, moves[name] / totals[name], means[name])
 
     def compute_scores(self, weights: State, example: Tensor) -> Tensor:
         logs = functional_call(self.model, weights, example[None])[0].log_softmax(0)
