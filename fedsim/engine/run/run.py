@@ -327,7 +327,7 @@ class Run:
 
 
 def open_run(folder: str | os.PathLike[str]) -> Run:
-    """Return the run in a folder of any release, without training, writing or loading its plugins.
+    """Return the run in a folder, without training, writing or loading its plugins.
 
     Parameters
     ----------

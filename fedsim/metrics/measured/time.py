@@ -34,7 +34,7 @@ METRICS = (
     define_timing_metric("collect_s", "time spent waiting for the clients' replies, including their training"),
     define_timing_metric("train_s", "training time of the slowest worker process; a part of `collect_s`"),
     define_timing_metric("ship_s", "time for data transfer and waiting: `collect_s` minus `train_s`"),
-    define_timing_metric("reduce_s", "the same as `step_s`; kept for compatibility"),
+    define_timing_metric("reduce_s", "the same as `step_s`"),
     define_timing_metric("idle_s", "total time that the other worker processes waited for the slowest one"),
     define_timing_metric("step_s", "time to aggregate the client updates and update the global model"),
     define_timing_metric("record_s", "time to compute and record the round's metrics"),
