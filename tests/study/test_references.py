@@ -191,6 +191,16 @@ def test_without_test_examples_of_the_clients_all_are_scored_on_the_test_set():
     assert f"closes {(federated - alone) / (central - alone):.0%}" in " ".join(str(study).split())
 
 
+def test_costs_and_shuffles_leave_the_references_out():
+    write_rows(6, 50)
+    keys = {"participation": {"kind": "uniform", "size": 2}, "devices": {"steps_per_s": 1}, "rounds": 4}
+    study = fedsim.compare(SCENARIO | keys, seeds=1, parallel=1, out="study", target="within=2%")
+    assert pd.read_csv("study/target.csv").method.tolist() == ["FedAvg"]
+    assert [*study.curves_by_time_and_updates[0].runs] == ["fedavg"]
+    fedsim.explain(SCENARIO | keys, seeds=1, parallel=1, out="study")
+    assert len([*Path("study/schedules/runs").glob("*/summary.json")]) == 2
+
+
 def test_equal_references_leave_no_gap():
     write_rows(4, 50)
     study = compare(client={"local_steps": 1, "lr": 0.0})

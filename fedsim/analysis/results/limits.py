@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.methods import add_setting
+from fedsim.analysis.results.references import list_federated
 from fedsim.metrics.limits import ISOLATION, OFFLINE_CLIENTS, SHORTFALLS, Shortfall, read_limits
 from fedsim.metrics.summary_types import Summary
 
@@ -21,8 +22,9 @@ def list_limits(settings: Mapping[str, Results]) -> Iterator[str]:
         for setting, results in settings.items()
         for label, runs in results.drawn.items()
     }
+    rows = [(one.methods[label].name, setting) for setting, one in settings.items() for label in list_federated(one)]
     for shortfall in SHORTFALLS:
-        if note := _describe_shortfall(shortfall, summaries):
+        if note := _describe_shortfall(shortfall, {row: summaries[row] for row in rows}):
             yield note
     by_kind: dict[str, list[tuple[Row, str]]] = {}
     for row, own in summaries.items():

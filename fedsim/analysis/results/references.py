@@ -37,7 +37,7 @@ def find_worst_tenth(results: Results) -> str | None:
 
 
 def describe_gaps(settings: Mapping[str, Results], metric: str) -> Iterator[str]:
-    """Yield a sentence for each setting with both references, and one if the clients are a sample."""
+    """Yield a sentence for each setting with both references, and one on which clients are scored."""
     samples = {}
     for setting, results in settings.items():
         references = {label: kind for label in results.groups if (kind := find_reference(results, label))}
@@ -50,9 +50,11 @@ def describe_gaps(settings: Mapping[str, Results], metric: str) -> Iterator[str]
 
 def _describe_sample(run: RecordedRun) -> str:
     judged = run.client_evaluation
-    if run.get_value("evaluate.clients") == "all" or judged.get("clients") == judged.get("of"):
-        return ""
-    return f"The clients' scores are those of a random {judged.get('clients')} of {judged.get('of')} clients."
+    is_sample = run.get_value("evaluate.clients") != "all" and judged.get("clients") != judged.get("of")
+    sample = f"a random {judged.get('clients')} of {judged.get('of')} clients"
+    if judged.get("on", SHARED_TEST_SET) == SHARED_TEST_SET:
+        return f"The clients' scores are those of {sample}." if is_sample else ""
+    return f"Personal scores are over {sample if is_sample else 'the clients'}, each on its own examples."
 
 
 def _describe_gap(results: Results, references: Mapping[str, str], metric: str) -> str:
@@ -71,8 +73,7 @@ def _describe_gap(results: Results, references: Mapping[str, str], metric: str) 
     if paired.obstacles or declaration.better is None or not means.keys() >= {central, alone}:
         return ""
     names = {label: method.name for label, method in results.methods.items()}
-    digits = choose_digits(means[central], declaration)
-    ends = [f"{names[label]} ({digits.format(means[label])})" for label in (alone, central)]
+    ends = [f"{names[one]} ({choose_digits(means[one], declaration).format(means[one])})" for one in (alone, central)]
     gap = means[central] - means[alone]
     difference = paired.judge(central, alone).interval
     # A share of a gap that may be noise could have any size.
