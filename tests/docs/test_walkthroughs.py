@@ -97,15 +97,13 @@ def test_the_paper_compiles_and_its_study_serves_the_guide_to_tables(follow, tmp
 def test_plan(walk, follow):
     shutil.copy(ROOT / "scenarios/traces/fleet-log.csv", ".")
     plans = "--set 'across={participation.round_s: [300, 7200], devices.deadline_s: [240]}'"
-    short = f"--parallel 1 --seeds 1 --set stop.target=0.2 {plans}"
-    stress = "--parallel 1 --seeds 1 --set tune=null --set rounds=4"
-    walk.check(follow(walk.page) if walk.is_whole else follow(walk.page, compare=short, stress=stress))
-    assert Path("ties.png").is_file()
+    timing = f"--parallel 1 --seeds 1 --set stop.target=0.2 {plans}"
+    short = "--parallel 1 --seeds 1 --set tune=null --set rounds=4"
+    walk.check(follow(walk.page) if walk.is_whole else follow(walk.page, compare=short, timing=timing))
     assert Path("runs/plan-participation/online.png").is_file()
-    costs = pd.read_csv("study/target.csv")
+    costs = pd.read_csv("timing/target.csv")
     if walk.is_whole:
-        hours = costs.virtual_s[costs.setting.str.contains("=300,.*=240")] / 3600
-        assert f"between {hours.min():.0f} and {hours.max():.0f} hours" in walk.page.read_text()
+        assert "fedsim.flower.strategy(" in Path("methods/comparison.html").read_text()
     else:
         assert sorted(costs.virtual_s / costs.rounds) == [300, 7200]
 
