@@ -12,13 +12,18 @@ from statistics import geometric_mean, median
 
 from benchmarks import width
 from benchmarks.report import publish, table
-from benchmarks.width.cases import CLIENTS, NETWORKS, Case, Network, find_cases
+from benchmarks.width.cases import CLIENTS, NETWORKS, Case, Network, build_scenario, find_cases, write_data
 from benchmarks.width.plain_loops import LOOPS
 from benchmarks.width.timing import MAX_ERROR, TURNS, Timing, measure
+from fedsim.core import ScenarioError
+from fedsim.scenario import from_dict
 
 HEADLINE = "objective:fedlc", "objective:fedntd", "objective:moon", "hook:fedsam", "manual:moon"
 CHEAP = 2.0
 """The saved table only counts the cases that stay below this cost."""
+LEGEND = """
+The *cost* is the CPU time of a round over FedAvg's. The *speed* is a plain loop's CPU time over fedsim's.
+Clients take five steps of 16 examples, and only the metrics' runs evaluate. `manual` marks the manual's own hooks."""
 
 Results = dict[str, tuple[float, Timing]]
 """The cost and the timing of each case."""
@@ -41,6 +46,16 @@ def measure_network(cases: dict[str, Case], network: Network, cohort: int, folde
     return results
 
 
+def is_refused(name: str, case: Case, folder: Path) -> bool:
+    network = NETWORKS["small"]
+    try:
+        from_dict(build_scenario(case, network, write_data(folder, network.shape, case.targets), [[0], [1]]))
+    except ScenarioError as error:
+        print(f"{name}: {error}", file=sys.stderr)
+        return True
+    return False
+
+
 def describe(columns: dict[str, Results]) -> str:
     """Return a table of the costs, with the speeds in parentheses, and the headline figure."""
     rows = []
@@ -51,7 +66,7 @@ def describe(columns: dict[str, Results]) -> str:
             rows.append([f"`{name}`", *(f"{cost:.1f} ({timing.speed:.2f})" for cost, timing in cells)])
         elif max(cost for cost, _ in cells) >= CHEAP:
             rows.append([f"`{name}`", *(f"{cost:.1f}" for cost, _ in cells)])
-    text = table(["Cost (speed)", *(NETWORKS[key].title for key in columns)], rows) + "\n"
+    text = table(["Cost (speed)", *(NETWORKS[key].title for key in columns)], rows) + "\n" + LEGEND
     if len(rows) < len(names):
         text += f"\nThe other {len(names) - len(rows)} cases cost less than {CHEAP:g} on each model."
     if {"small", "large"} <= columns.keys() and {*HEADLINE} <= {*names}:
@@ -78,12 +93,17 @@ def main() -> None:
         if unknown := [word for word, keys in found.items() if not keys]:
             parser.error(f"unknown case {unknown[0]}; the cases are {', '.join(cases)}")
         chosen = {key: cases[key] for keys in found.values() for key in keys} or cases
+        # A new built-in may need an entry in `OPTIONS`, `SECTIONS` or `TARGETS`; the others still run.
+        refused = [key for key, case in chosen.items() if is_refused(key, case, folder)]
+        chosen = {key: case for key, case in chosen.items() if key not in refused}
         # The first run imports what all need.
         measure("", Case({}), NETWORKS["small"], options.cohort, folder)
         columns = {key: measure_network(chosen, NETWORKS[key], options.cohort, folder) for key in options.models}
     publish("Methods", describe(columns), options.save)
     if wrong := {key for results in columns.values() for key, (_, t) in results.items() if not t.error < MAX_ERROR}:
         sys.exit(f"the weights differ from the plain loop's: {', '.join(sorted(wrong))}")
+    if refused:
+        sys.exit(f"these cases lack settings in benchmarks/width/cases.py: {', '.join(refused)}")
 
 
 if __name__ == "__main__":

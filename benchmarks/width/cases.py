@@ -59,7 +59,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
 """What else a built-in needs of the scenario."""
 TARGETS = {
     **dict.fromkeys(("metric:auroc", "metric:average_precision", "metric:f1_binary"), "binary"),
-    **dict.fromkeys(("metric:mae", "metric:mse", "metric:r2"), "number"),
+    **dict.fromkeys(("metric:mae", "metric:mse", "metric:rmse", "metric:r2"), "number"),
     "metric:c_index": "survival",
 }
 """The metrics that need other targets than one of ten classes."""
