@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import replace
 from functools import partial
@@ -15,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs
+from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice, get_gpu_tensor, view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lanes.batching import (
@@ -37,46 +35,13 @@ from fedsim.clients.personal.training_phases import (
 )
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer, check_update_clipping
-from fedsim.core import ClientData, LocalTrainingConfig, ScenarioError
+from fedsim.core import ScenarioError
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.personalization import PersonalMethod
-from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
-from fedsim.models import Model
 from fedsim.models.traits import read_model_traits
-from fedsim.personal.local import LocalOnly
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.task import LearningTask, Loss
-
-log = logging.getLogger(__name__)
-
-
-def create_trainer(
-    config: Model,
-    work: LocalTrainingConfig,
-    data: ClientData,
-    seed: int,
-    device: str = "cpu",
-    loss: Loss | None = None,
-    custom_work: CustomTrainingFactory | None = None,
-    method: PersonalMethod | None = None,
-    task: LearningTask | None = None,
-) -> Trainer:
-    """Return a `PersonalTrainer` for a personalization method, and otherwise a plain `Trainer`."""
-    if method is None:
-        return Trainer(config, work, data, seed, device, loss, custom_work)
-    # Only the shared part of an update is clipped, which the trainer of the whole model cannot do.
-    whole = Trainer(config, replace(work, clip_update=None), data, seed, device, loss, custom_work)
-    if isinstance(method, LocalOnly) and method.reference:
-        from fedsim.clients.personal.alone import HELD_OUT_FRACTION, AloneTrainer  # It imports this module.
-
-        if custom_work is None:
-            with suppress(ScenarioError):
-                split = replace_test_set_with_validation_set(data, HELD_OUT_FRACTION, seed)
-                return AloneTrainer(whole, method, split, task)
-        log.warning("local: no examples can be held out to choose its length, so it trains for all rounds")
-    return PersonalTrainer(whole, method, work.clip_update)
 
 
 def find_full_model_trainer(trainer: Trainer) -> Trainer:

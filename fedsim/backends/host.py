@@ -25,8 +25,9 @@ from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationJob, Eva
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.lanes.batching import MultiLaneTrainer
 from fedsim.clients.node import Node, PreparedTrainingTask, collect_lanes_to_train_together, finish_training_tasks
+from fedsim.clients.personal.factory import create_trainer
 from fedsim.clients.personal.state import PERSONAL_STATE
-from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
+from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.store import ClientStateLayout, ClientStore
 from fedsim.clients.training import Trainer

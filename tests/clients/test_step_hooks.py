@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from fedsim.clients.kernels.step_hooks.runner import LaneHooks
-from fedsim.clients.personal.trainer import create_trainer
+from fedsim.clients.personal.factory import create_trainer
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientHooks, LocalTrainingConfig
 from fedsim.data.quadratic import Quadratic

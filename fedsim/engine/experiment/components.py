@@ -21,7 +21,7 @@ from fedsim.clients.custom.kernel import CustomTrainingFactory
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.kernels.native.library import describe_library
 from fedsim.clients.node import Node
-from fedsim.clients.personal.trainer import create_trainer
+from fedsim.clients.personal.factory import create_trainer
 from fedsim.clients.store import ClientStateLayout
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink_compression import UplinkSettings
