@@ -16,7 +16,7 @@ from fedsim.plugins.source_files import is_library_file
 def find_outside_imports(files: Iterable[Path]) -> dict[str, str]:
     """Return the files of the user's modules that these files import, directly or not, by the module's name."""
     own = {str(file) for file in files if file.suffix == ".py"}
-    waiting = []
+    waiting: list[str] = []
     for file in own:
         # A plugin that was sent to a cluster may have no file there.
         with suppress(OSError):

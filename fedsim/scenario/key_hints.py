@@ -66,8 +66,8 @@ def suggest_server_key(name: str, known: Mapping[str, ConfigKeySpec], path: Sequ
         return f"; did you mean {'.'.join((*path[:-1], of_rule))!r}?" if of_rule else ""
     if "server_optimizer" not in known:
         return ""
-    default = known["server_optimizer"].default
-    if is_dataclass(default) and name in get_config_keys(type(default)):
+    default_class: type = type(known["server_optimizer"].default)
+    if is_dataclass(default_class) and name in get_config_keys(default_class):
         return f"; did you mean {'.'.join((*path, 'server_optimizer', name))!r}?"
     for_clients = f", or 'client.{name}' for the clients" if name in get_config_keys(LocalTrainingConfig) else ""
     if of_rule and for_clients:

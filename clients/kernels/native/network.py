@@ -285,11 +285,12 @@ class Network:
             batch = self.draw_masks(Batch.from_tensors(x))
             return self.forward(*batch.split(size if self._for_training else self.pass_limit))
         # Copying a batch to where the last one lay takes less time than describing it to the library.
-        if self._staged is None or self._staged is not self.arrays.get("batch") or self._staged.size != size:
-            self._staged = Batch(Examples(np.empty(x.shape, np.float32)), 0, size)
-            self._read(self._staged)
+        staged = self._staged
+        if staged is None or staged.size != size or staged is not self.arrays.get("batch"):
+            staged = self._staged = Batch(Examples(np.empty(x.shape, np.float32)), 0, size)
+            self._read(staged)
         assert self.memory is not None
-        self._staged.examples.x[:] = x.numpy()
+        staged.examples.x[:] = x.numpy()
         self._run("forward")
         return [copy_to_aligned_tensor(rows[:size]) for rows in self.memory.results]
 

@@ -166,7 +166,7 @@ class LaneInputs:
             width = array.shape[1]
             rows = torch.empty((len(array), width + -width % (ALIGNMENT // 4)))[:, :width]
             return rows.copy_(torch.from_numpy(np.require(array, requirements="W")))
-        source = torch.from_numpy(np.require(array, requirements="CW")) if tensor is None else tensor
+        source = torch.from_numpy(np.require(array, requirements=["C", "W"])) if tensor is None else tensor
         return source.to(self.runner.device, copy=True)
 
     def _holds_models(self, array: Any) -> bool:

@@ -38,7 +38,7 @@ def find_worst_tenth(results: Results) -> str | None:
 
 def describe_gaps(settings: Mapping[str, Results], metric: str) -> Iterator[str]:
     """Yield a sentence for each setting with both references, and one on which clients are scored."""
-    samples = {}
+    samples: dict[str, None] = {}
     for setting, results in settings.items():
         references = {label: kind for label in results.groups if (kind := find_reference(results, label))}
         if text := _describe_gap(results, references, metric):

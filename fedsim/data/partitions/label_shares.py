@@ -98,10 +98,10 @@ def assign_examples_by_label_shares(labels: Ints, list_shares: Callable[[], Iter
         cells.append((first + rows, columns, sizes[rows, columns]))
         sums = cumulative[-1]
         first += len(shares)
-    holders, held, sizes = map(np.concatenate, zip(*cells, strict=True))
+    holders, held, repeats = map(np.concatenate, zip(*cells, strict=True))
     by_label = np.argsort(held, kind="stable")
     owners = np.empty(len(labels), np.int64)
-    owners[order] = np.repeat(holders[by_label], sizes[by_label])
+    owners[order] = np.repeat(holders[by_label], repeats[by_label])
     return owners
 
 

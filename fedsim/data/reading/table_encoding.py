@@ -152,7 +152,7 @@ def describe_untrained_features(names: Sequence[str]) -> str:
 
 def fit_encodings(features: Sequence[FeatureColumn], train: Ints, *, impute: bool) -> tuple[ColumnEncoding, ...]:
     """Return each column's categories and fill in the rows `train`, in which it must have a value."""
-    encodings = []
+    encodings: list[ColumnEncoding] = []
     # Reading a long column in order is several times faster.
     train = np.sort(train)
     for feature in features:

@@ -125,7 +125,7 @@ def load_table(
         return _scale_and_cut(config, encoded, table, np.ascontiguousarray(x))
     assert split.test is not None, "`partition_arrays` always holds out a test set"
     divisor = config.divide_by or 1.0
-    test = Examples(x[split.test.x[:, 0]] / np.float32(divisor), split.test.y)
+    test = Examples(np.divide(x[split.test.x[:, 0]], np.float32(divisor), dtype=np.float32), split.test.y)
     for array in (x, test.x):
         array.setflags(write=False)
     return normalize_data(replace(encoded, x=x[: table.num_main_rows], test=test, divisor=divisor), config.normalise)

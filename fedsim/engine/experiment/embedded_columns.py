@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.data import get_input_dtype
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment.task_choice import TaskChoice
@@ -29,7 +30,7 @@ _SAMPLED_ROWS = 8
 def reject_unfit_embeddings(scenario: Scenario, data: ClientData) -> None:
     """Raise ScenarioError if a scaled column reaches an embedding, or if a column has more IDs than its embedding."""
     model = scenario.model
-    if not isinstance(model, CustomModel) or data.input_dtype != np.float32 or is_loading_saved_scenario():
+    if not isinstance(model, CustomModel) or get_input_dtype(data) != np.float32 or is_loading_saved_scenario():
         return
     traits = read_data_traits(scenario.data)
     ids = dict(model.numbered_inputs)

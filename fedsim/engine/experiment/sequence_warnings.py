@@ -189,8 +189,8 @@ class _Trial:
     def _rows(self) -> Array:
         """A few rows, from the longest to the shortest."""
         lengths = (~self._padding).sum(axis=1)
-        longest_first = np.argsort(-lengths, kind="stable")[: max(1, np.count_nonzero(lengths))]
-        return longest_first[np.linspace(0, len(longest_first) - 1, _TRIED_ROWS).astype(int)]
+        longest_first: Array = np.argsort(-lengths, kind="stable")[: max(1, np.count_nonzero(lengths))]
+        return longest_first[np.linspace(0, len(longest_first) - 1, _TRIED_ROWS, dtype=np.int64)]
 
     @cached_property
     def _alone(self) -> Tensor | None:

@@ -31,7 +31,7 @@ class IdNetwork(nn.Module):
         self.ids = nn.ModuleDict()
         for column, count in id_columns.items():
             weight = torch.zeros((steps * count, widths[0]) if self.is_linear else (count, embedding))
-            self.ids[str(column)] = nn.Embedding(*weight.shape, _weight=weight)
+            self.ids[str(column)] = nn.Embedding(weight.shape[0], weight.shape[1], _weight=weight)
         self.id_columns = dict(id_columns)
         gaps = pairwise([-1, *id_columns, width])
         self.numbers = [slice(before + 1, after) for before, after in gaps if after > before + 1]

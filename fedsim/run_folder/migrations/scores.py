@@ -62,7 +62,7 @@ def _find_loss(scenario: dict[str, Any], record: dict[str, Any], has_accuracy: b
 
 
 def _find_positive(task: dict[str, Any], record: dict[str, Any]) -> Any:
-    classes = record.get("classes") or ()
+    classes: list[Any] = record.get("classes") or []
     is_used = _ONE_SIDED & {task.get("score"), *_list_metrics(task)} or "pos_weight" in str(task.get("loss"))
     if not is_used or len(classes) != 2:
         return None

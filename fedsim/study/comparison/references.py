@@ -115,7 +115,7 @@ def _measure_cohorts(scenario: Scenario, tuned: Mapping[str, Sequence[Any]]) -> 
     for work in works:
         examples = shares @ count_by_group(count_processed_examples, work, sizes)
         steps = shares @ count_planned_steps(work, sizes) / max(shares.sum(), 1e-12)
-        yield shares.sum(), examples, busy * steps, sizes.sum()
+        yield shares.sum(), float(examples), busy * steps, sizes.sum()
 
 
 def _sample_cohorts(experiment: Experiment) -> tuple[Vector, float]:

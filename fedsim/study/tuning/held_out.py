@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from functools import reduce
 from hashlib import sha256
 from typing import Any
 
@@ -59,9 +58,9 @@ def _reject_other_splits(trial: Scenario, whole: Scenario) -> None:
     if whole.data_seed is not None and whole.evaluate.clients is not None:
         keys += ["data.test_per_client", "data.clients", "data.partition", "evaluate.held_out"]
     for key in keys:
-        values = [
-            reduce(lambda config, name: getattr(config, name, None), key.split("."), one) for one in (trial, whole)
-        ]
+        values: list[object] = [trial, whole]
+        for name in key.split("."):
+            values = [getattr(value, name, None) for value in values]
         if values[0] != values[1]:
             raise LeakError(f"tune.trials: with another `{key}`, the trials would train on test examples; remove it")
 
