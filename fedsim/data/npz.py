@@ -32,7 +32,7 @@ from fedsim.data.reading.arrays import (
     partition_arrays,
 )
 from fedsim.data.reading.content_order import ExampleOrder, order_examples
-from fedsim.data.reading.normalization import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
 from fedsim.data.reading.npz_values import find_first_nonfinite, looks_like_pixels
 from fedsim.data.reading.targets import describe_invalid_target, drop_masked_labels
@@ -185,8 +185,9 @@ class Npz(DatasetConfig):
                     key for key in (features, *others) if np.shape(arrays.get(key, 0))[:1] == (len(arrays[features]),)
                 ]
                 arrays.update(zip(keys, order_examples(self.order, *(arrays[key] for key in keys)), strict=True))
+        examples = drop_masked_labels(convert_to_channels_first(arrays, self.layout))
         partitioned = partition_arrays(
-            drop_masked_labels(convert_to_channels_first(arrays, self.layout)),
+            examples,
             str(path),
             names=names,
             clients=self.clients,
@@ -199,6 +200,8 @@ class Npz(DatasetConfig):
             time_gap=(self.gap or 0) if self.split_by == "time" else None,
             is_series=self.layout in SERIES_LAYOUTS,
         )
+        if self.normalise is not None:
+            reject_blurred_channels(examples["x"], self.layout)
         return normalize_data(
             hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise, self.layout
         )

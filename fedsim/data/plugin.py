@@ -39,7 +39,7 @@ from fedsim.data.reading.dataset_to_arrays import (
     has_named_columns,
 )
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
-from fedsim.data.reading.normalization import Normalization, normalize_data
+from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
 from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_client_data import SeededClientData
 from fedsim.data.time_split import SplitBy, find_split_problems
@@ -168,6 +168,8 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
         layout = get_builtin_data_option(config, "layout")
         examples = replace(examples, arrays=convert_to_channels_first(examples.arrays, layout))
         partitioned = _partition_examples(config, source, examples, seed, is_series=layout in SERIES_LAYOUTS)
+        if config.normalise is not None:
+            reject_blurred_channels(examples.arrays["x"], layout, examples.feature_names)
         return normalize_data(partitioned, config.normalise, layout)
     except InvalidPluginError as error:
         location = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "

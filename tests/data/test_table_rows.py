@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.table import Table
 from fedsim.participation.numeric_table import read_table
 from tests.data import misread_files
@@ -109,15 +110,28 @@ def test_a_workbook_is_read_as_it_looks(rows, merged):
     assert ("path" in warnings(keys)) == (rows[0] == ["Report"] or rows[-1] != SHEET[-1])
 
 
+def test_a_second_code_and_clients_in_two_spellings_are_refused_unless_the_run_is_stored():
+    rows = "".join(f"{a},{a % 2},{site}\n" for a in [*range(20), -9999, -9999, -999, -999] for site in ("Ulm", "Bonn"))
+    codes = write("codes.csv", f"a,y,site\n{rows}", missing_values=(-9999,), missing="drop")
+    sites = write("sites.csv", f"a,y,site\n{rows}1,1,ulm\n", missing_values=(), client="site", clients=None)
+    assert "-999 " in errors(codes)["missing_values"]
+    assert not errors(codes | {"missing_values": (-9999, -999)})
+    assert "'ulm'" in errors(sites)["client"]
+    with loading_saved_scenario():
+        assert not errors(codes) | errors(sites)
+    users = "".join(f"{k % 7},{k % 2},{user}\n" for k, user in enumerate(["aB", "Ab", *(f"u{k}" for k in range(99))]))
+    assert not errors(write("users.csv", f"a,y,site\n{users}", client="site", clients=None))
+
+
 def test_rows_that_may_be_data_are_kept():
     assert load(write_workbook([*SHEET, ["Max", 1, 2, 1]])).num_clients == 4
     subtotal = write_workbook([*SHEET[:11], ["s0 Average", 1.5, 40, 0], *SHEET[11:]])
-    assert "line 12" in warnings(subtotal)["client"]
+    assert "line 12" in errors(subtotal)["client"]
     for name in ("Average (all sites)", "Mean of all sites"):
-        assert "line 32" in warnings(write_workbook([*SHEET, [name, 1.5, 40, 0]], path=f"{name}.xlsx"))["client"]
+        assert "line 32" in errors(write_workbook([*SHEET, [name, 1.5, 40, 0]], path=f"{name}.xlsx"))["client"]
     texts = write("t.csv", "q,y\n" + "good,1\nbad,2\n" * 5 + "Total,15\n", text="q")
     assert (load(texts).texts["text"][-1], "line 12" in warnings(texts)["path"]) == ("Total", True)
-    grades = write("t.csv", "y,a\n" + "good,1\nbad,2\n" * 5 + "average,3\n")
+    grades = write("t.csv", "y,a\n" + "good,1\nbad,2\n" * 5 + "average,3\n", rename_labels={})
     assert load(grades).num_classes == 3
     assert "line 12" in "".join(text for _, text in Table(**grades).find_warnings_in(".", 1))
 

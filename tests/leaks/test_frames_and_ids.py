@@ -5,6 +5,7 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict
 
 RNG = np.random.default_rng(0)
@@ -42,6 +43,31 @@ def test_each_client_of_a_dated_frame_is_tested_on_its_latest_rows():
     frame = ROWS.assign(day=np.tile(DATES[:100], 2), site=np.repeat(["b", "a"], 100))
     for data in load(frame, client="site"), load([frame[100:], frame[:100]]):
         assert sorted(data.test.x[:, 0]) == pytest.approx(sorted([*ROWS.a[80:100], *ROWS.a[180:]]))
+
+
+@pytest.mark.parametrize("form", ["frame", "arrays", "npz", "series"])
+def test_a_column_that_float32_would_blur_is_refused_before_it_is_scaled(form, tmp_path):
+    def read(offset):
+        frame = ROWS.assign(a=offset + 30 * ROWS.a)
+        x = frame[["a"]].to_numpy()
+        np.savez(tmp_path / "rows.npz", x=x, y=frame.y)
+        dataset, keys = {
+            "frame": (frame, {}),
+            "arrays": ((x, frame.y), {}),
+            "npz": ("npz", {"path": str(tmp_path / "rows.npz")}),
+            "series": ((np.stack([x, x - offset], 2), frame.y), {"layout": "series"}),
+        }[form]
+        return load(dataset, clients=2, normalise="channel", **keys)
+
+    with pytest.raises(ScenarioError, match=r"data\.normali[sz]e"):
+        read(1e8)
+    with loading_saved_scenario():
+        assert read(1e8).x.dtype == np.float32
+    assert read(1e6).x.flat[0] == np.float32(1e6 + 30 * ROWS.a[0])
+
+
+def test_a_long_id_is_left_out_and_not_refused():
+    assert load(ROWS.assign(row_id=10**8 + np.arange(200)), clients=2, normalise="channel").x.shape[1] == 1
 
 
 def test_a_code_for_missing_readings_is_refused():

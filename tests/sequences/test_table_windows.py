@@ -239,9 +239,10 @@ def test_times_of_day_must_not_pass_midnight(step):
         scenario(LOG)
 
 
-def test_windows_from_a_test_file_without_clients_get_a_warning():
+def test_windows_from_a_test_file_without_clients_are_refused():
     make_log().drop(columns="meter").to_csv("test.csv", index=False)
-    assert "meter" in warnings_of(ROWS | {"window": 4, "test_path": "test.csv"})["data.test_path"]
+    with pytest.raises(ScenarioError, match=r"data\.test_path.*meter"):
+        scenario(ROWS | {"window": 4, "test_path": "test.csv"})
     assert "data.test_path" not in warnings_of(ROWS | {"window": 4, "test_path": "log.csv"})
 
 

@@ -109,6 +109,8 @@ class TableParser:
             if label.texts is None:
                 self._note_likely_codes(label)
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
+        if client is not None:
+            self._reject_doubtful_clients(client)
         if client is not None and self.scaling == "client":
             self._owners = client.values
         options = self.time or TimeOptions()
@@ -256,7 +258,7 @@ class TableParser:
 
     def _read_ids(self, index: int) -> Vector:
         # The files are parsed together, because the whole column decides whether 007 is a number or text.
-        return replace(self, _warnings=[])._parse_client_ids(self._read_train_and_test_column(index)).values
+        return self._parse_client_ids(self._read_train_and_test_column(index)).values
 
     def _check_repeats(
         self, order: RowOrder, options: TimeOptions, columns: Sequence[TableColumn], doubt: str | None
@@ -303,7 +305,8 @@ class TableParser:
         if self.missing_values is None:
             advice = f"set `missing_values: [{codes}]` if that marks a missing reading, or `missing_values: []`"
             raise ColumnError("missing_values", f"{problem}; {advice}")
-        self._warnings.append(("missing_values", f"{problem}; add it to this list if it marks a missing reading"))
+        otherwise = "if it is a reading, empty the cells of the listed codes in the file, and set `missing_values: []`"
+        _refuse("missing_values", f"{problem}; add it to this list if it marks a missing reading; {otherwise}")
 
     def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:
         main, *others = self.files
@@ -495,9 +498,10 @@ class TableParser:
         if len(categories) > MAX_CATEGORIES:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
             raise ColumnError(key, f"{message}; list it in `ids` to embed it, or list `features` without it")
-        self._warn_about_near_duplicate_categories(
-            "features", f"values of the column {column.name!r}", categories, "correct the file"
-        )
+        if alike := _list_similar_names(categories):
+            problem = f"these values of the column {column.name!r} count as different, but differ only in case"
+            advice = f"{join_names_for_message(alike)}; correct the file"
+            self._warnings.append(("features", f"{problem} or a final period: {advice}"))
         return FeatureColumn(column.name, values.astype(np.float32), categories)
 
     def _parse_numeric_feature(self, column: TableColumn, key: str) -> FeatureColumn:
@@ -646,8 +650,6 @@ class TableParser:
         present = numbers[~np.isnan(numbers)]
         if column.is_text.any() or not len(present):
             names, values = _encode_categories(texts, codes)
-            self._warn_about_near_duplicate_categories("client", "client ids", names, "correct the file")
-            self._warn_about_summary_clients(names, values)
             return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = list(texts)
@@ -661,19 +663,18 @@ class TableParser:
         names, values = _encode_categories(ids, codes, order)
         return LabelColumn(column.name, values, names)
 
-    def _warn_about_summary_clients(self, names: Sequence[str], values: Vector) -> None:
+    def _reject_doubtful_clients(self, client: LabelColumn) -> None:
+        names = client.texts or ()
         for index, name in enumerate(names):
             if SUMMARY_NAME.fullmatch(name):
-                where = self._describe_row_location(int(np.argmax(values == index)))
-                problem = f"{name!r} in {where} is read as a client"
-                self._warnings.append(("client", f"{problem}; remove the row if it holds totals or averages"))
-                return
-
-    def _warn_about_near_duplicate_categories(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
-        alike = [" and ".join(map(repr, group)) for group in group_similar_names(texts)]
-        if alike:
-            message = f"these {what} count as different, but differ only in case or a final period"
-            self._warnings.append((key, f"{message}: {join_names_for_message(alike)}; {advice}"))
+                where = self._describe_row_location(int(np.argmax(client.values == index)))
+                advice = "remove such rows, or rename the client in the file if it is one"
+                _refuse("client", f"{name!r} in {where} may mark totals or averages; {advice}")
+        alike = _list_similar_names(names)
+        # Among many generated IDs, a few differ only in case by chance.
+        if 100 * len(alike) > len(names):
+            problem = f"these IDs differ only in case or a final period: {join_names_for_message(alike)}"
+            _refuse("client", f"{problem}; in the file, spell them alike if they are one client, or else rename one")
 
     def _select_complete_rows(
         self,
@@ -728,6 +729,10 @@ class TableParser:
             return ""
         other_policy = " and `data.missing: impute`" if self.missing == "drop" else ""
         return f"; to train a row on its known labels, set `task.ignore_index: -1`{other_policy}"
+
+
+def _list_similar_names(names: Iterable[str]) -> list[str]:
+    return [" and ".join(map(repr, group)) for group in group_similar_names(names)]
 
 
 def _refuse(key: str, problem: str) -> None:

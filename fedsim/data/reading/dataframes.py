@@ -15,6 +15,7 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
+from fedsim.data.reading.normalization import is_blurred_by_float32
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -67,7 +68,9 @@ def convert_dataframe_to_arrays(
     frame = convert_decimals_to_floats(frame.infer_objects())  # An object column may hold only numbers.
     y, numbers = _read_targets(frame[columns.label], source, describe_row)
     names = _select_features(frame, columns, source, describe_row, key)
-    arrays: dict[str, Any] = {"x": frame[names].to_numpy(np.float32), "y": y}
+    # A later check needs the digits of such a column, once the frames are joined and their IDs are left out.
+    is_precise = any(is_blurred_by_float32(frame[name].to_numpy(np.float64)) for name in names)
+    arrays: dict[str, Any] = {"x": frame[names].to_numpy(np.float64 if is_precise else np.float32), "y": y}
     if columns.client is not None:
         arrays[CLIENT_ID_ARRAY] = _read_client_ids(frame[columns.client], source, describe_row)
     return arrays, numbers, tuple(names)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt, MinLen
 
 from fedsim.core import Examples, ScenarioError
+from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Features, Partitioned, standardize_features
 
@@ -18,6 +19,8 @@ Vector = npt.NDArray[np.float64]
 
 FLOAT64_NOISE = 1e-11
 """A relative deviation that sums in float64 can give a constant column."""
+_MAX_ROUNDING_NOISE = 0.01
+"""The share of a channel's standard deviation that rounding may add before the channel is refused."""
 _CHUNK_ROWS = 4096
 """The number of examples that are converted to float64 at a time."""
 
@@ -51,6 +54,28 @@ class ChannelStatistics:
 
 Normalization = ChannelStatistics | Literal["channel"] | None
 """The type of `data.normalise`: given statistics, `channel` to compute them from the training set, or None."""
+
+
+def reject_blurred_channels(x: npt.NDArray[Any], layout: str | None, names: Sequence[str] = ()) -> None:
+    """Raise ScenarioError if float32, in which arrays are stored before they are scaled, would blur a channel."""
+    if x.dtype.kind not in "fiu" or x.dtype.itemsize <= 4:
+        return
+    if layout == "series":
+        x = x.swapaxes(1, 2)
+    elif x.ndim == 1 or (x.ndim == 3 and layout != "series_channels_first"):
+        x = x[:, None]
+    sample = x[:: max(1, len(x) // _CHUNK_ROWS)]
+    for index in range(x.shape[1]):
+        if is_blurred_by_float32(sample[:, index]) and is_blurred_by_float32(x[:, index]):
+            name = f"the column {names[index]!r}" if names else f"channel {index} of x"
+            problem = f"{name} varies too little for float32, in which it is stored before it is scaled"
+            refuse_new_run(f"data.normalise: {problem}; subtract its offset of about {x[:, index].mean():.9g}")
+
+
+def is_blurred_by_float32(values: npt.NDArray[Any]) -> bool:
+    """Return whether rounding would add noise that matters beside the values' own variation."""
+    noise = np.std(values - values.astype(np.float32))
+    return bool(FLOAT64_NOISE * abs(values.mean()) < values.std() < noise / _MAX_ROUNDING_NOISE)
 
 
 def normalize_data(data: Partitioned, normalization: Normalization, layout: str | None = None) -> Partitioned:

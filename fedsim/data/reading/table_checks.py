@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
@@ -147,6 +148,11 @@ def find_file_problems(config: TableOptions, folder: str) -> Iterator[tuple[str,
             mark_rows_from(config.test_after, table)
         if config.clients is None and find_client_column(config, folder) is None:
             yield "clients", _NEEDS_CLIENTS
+        has_several_clients = table.client is not None and len(table.client.texts or ()) > 1
+        lacks_test_clients = has_several_clients and config.test_path is not None and table.test_clients is None
+        if config.window is not None and lacks_test_clients and not is_loading_saved_scenario():
+            advice = f"add the column {config.client!r}" if config.client else "give a folder with a file for each"
+            yield "test_path", f"names no clients, so a window may span two; {advice}, even if there is only one"
     except ColumnError as error:
         yield error.key, error.message
 
@@ -210,9 +216,6 @@ def _find_window_warnings(config: TableOptions, table: ParsedTable, split: Parti
     if is_forecast(config) and (unseen := [repr(name) for name in table.label_columns if name not in features]):
         problem = f"the model cannot see the past of the label {join_names_for_message(unseen)}"
         yield "features", f"{problem}, so it may lose to repeating the last value; list the label in `features`"
-    if config.test_path is not None and table.client is not None and table.test_clients is None:
-        advice = f"add the column {config.client!r}" if config.client else "give a folder with a file for each"
-        yield "test_path", f"names no clients, so a window may span two; if it holds several, {advice}"
     if not split.num_classes and not config.scale_label and (size := np.abs(split.y).mean()) > 100:
         text = f"the labels average {size:.3g} in size, which a network takes long to reach"
         yield "label", f"{text}; set `scale_label: true`"
