@@ -96,7 +96,9 @@ def _find_ambiguous_labels(scenario: Scenario, data: Partitioned) -> str | None:
 
 
 def _load_and_compare(scenario: Scenario) -> ClientData | None:
-    if find_source_run(scenario.model, scenario.folder) is not None:
+    weights = scenario.model.initial_weights_source
+    is_copied = weights is not None and weights.inputs(scenario.folder)["file"][""].suffix == ".npz"
+    if is_copied or find_source_run(scenario.model, scenario.folder) is not None:
         # This imports PyTorch.
         from fedsim.engine.trained.warm_start import NewRun, reject_leaking_source
 

@@ -52,7 +52,7 @@ from fedsim.study.sweep_trials import (
     generate_trials,
     hold_out_for_search,
 )
-from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_not_measured
+from fedsim.study.tuning.optimized_metric import check_ranked_metric, warn_if_undefined
 from fedsim.system.owned_files import write_outputs
 from fedsim.system.signals import StopSignals, get_stop_signals
 
@@ -264,7 +264,7 @@ def sweep(
         note_equal_client_weights(scenario, outcomes, on_progress)
         ended = [point.outcome for point in points if point.outcome is not None]
         if scorer is not None and scorer.metric is not None:
-            warn_if_not_measured("sweep.metric", scorer.metric, ended)
+            warn_if_undefined("sweep.metric", scorer.metric, ended)
         write_target_files(folder, scenario.name, result._costs)
         if scenario.figure is not None:
             write_study_figure(folder, ended, scenario.figure)

@@ -21,7 +21,7 @@ from fedsim.core.rng import derive_rng_key
 from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog, read_catalog
 from fedsim.metrics.registry import MAIN_METRICS
-from fedsim.metrics.validity import UNDEFINED, is_undefined
+from fedsim.metrics.validity import UNDEFINED, is_measured, is_undefined
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
@@ -29,6 +29,7 @@ from fedsim.study.tuning.held_out import SplitFixer
 from fedsim.study.tuning.optimized_metric import (
     check_metric_is_reported,
     choose_search_metric,
+    reject_untrained_score,
     remove_early_stopping_target,
 )
 from fedsim.study.tuning.planning import DEFAULT_VALIDATION
@@ -156,8 +157,8 @@ class SearchTrialScorer:
         else:  # A metric with a suffix, such as probe_variance.fedvarp, has no column in rounds.csv.
             rows = load_run(run.folder)
             points = rows[rows["metric"] == self.metric][["round", "value"]]
-        if points.empty:
-            choices = ", ".join(name for name in run.final if name != "round")
+        if points.empty or not is_measured(self.metric, run.summary):
+            choices = ", ".join(name for name in run.final if name != "round" and is_measured(name, run.summary))
             raise ScenarioError(f"sweep.metric: {self.metric} was not measured in {run.folder}; choose from {choices}")
         return dict(zip(*(points[name].tolist() for name in points), strict=True))
 
@@ -206,6 +207,8 @@ def generate_trials(base: Scenario, search: ParsedHyperparameterSearch, scorer: 
         runs = [_build_trial_runs(base, number, values, search.seeds, stop) for number, values in new.values()]
         if first == 0 and options.metric is not None:
             check_metric_is_reported("sweep.metric", options.metric, (run for trial in runs for _, run in trial))
+        if first == 0:
+            reject_untrained_score("sweep.metric", options.metric, (run for trial in runs for _, run in trial))
         results = (yield [run for trial in runs for run in trial]) if runs else []
         for index, key in enumerate(new):
             width = len(runs[index])

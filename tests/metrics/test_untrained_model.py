@@ -79,14 +79,25 @@ def test_a_target_is_not_counted_as_missed():
     assert r"& not measured \\" in Path("study/table.tex").read_text()
 
 
-def test_a_comparison_keeps_its_columns_and_tuning_warns(caplog):
-    result = fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1, tune={"client.lr": [0.1, 0.2]}, tune_seeds=1)
+def test_a_comparison_keeps_its_columns():
+    result = fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1)
     assert result.table.test_accuracy.isna().all()
     assert [panel.metric for panel in result.panels] == ["sampling_variance", "objective_tv"]
-    assert "--tune-metric" in caplog.text
 
 
-def test_a_search_warns(caplog):
+def test_no_search_ranks_by_its_score():
     search = {"search": "random", "trials": 1, "client.lr": [0.1, 0.2]}
-    assert fedsim.sweep("s.yaml", sweep=search, validation=0.2, parallel=1).best
-    assert "sweep.metric" in caplog.text
+    with pytest.raises(ScenarioError, match=r"evaluate\.clients"):
+        fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1, tune={"client.lr": [0.1, 0.2]})
+    for clients, metric in ((None, {}), ("all", {"metric": "test_loss"})):
+        with pytest.raises(ScenarioError, match=r"sweep\.metric"):
+            fedsim.sweep("s.yaml", sweep=search | metric, evaluate__clients=clients, parallel=1)
+    assert not list(Path().rglob("summary.json"))
+    assert fedsim.sweep("s.yaml", sweep=search, evaluate__clients="all", parallel=1).best
+
+
+def test_tuning_takes_the_clients_scores_instead():
+    tune = {"grid": {"client.lr": [0.1]}, "metric": "test_loss", "seeds": 1}
+    Path("s.yaml").write_text(json.dumps(SCENARIO | {"tune": tune, "evaluate": {"clients": "all"}}))
+    tuning = fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1).tuning
+    assert tuning.metrics["fedavg"].startswith("personal_")

@@ -96,18 +96,21 @@ def test_a_log_leaks_only_if_its_test_period_moves_back(fit):
         fit(log, **FORECAST, test_fraction=0.5)
 
 
-def test_examples_that_cannot_be_compared_are_reported(fit, train, caplog, capsys):
+def test_examples_that_cannot_be_compared_are_refused_or_reported(fit, train, caplog, capsys):
     def unchecked(run):
         return run.summary["warm_start"].get("unchecked")
 
     fit(LOG, {}, features=["heat"])
     np.savez("rows.npz", x=LOG[["heat"]], y=LOG.risk == "low")
     arrays = {"data": {"dataset": "npz", "path": "rows.npz", "clients": 3}}
-    assert unchecked(train(WARM | arrays, PLAIN)) in caplog.text
-    assert unchecked(train(WARM | arrays | {"model.init": "runs/1"}, PLAIN))
-    assert unchecked(train(WARM | arrays | {"model.init": shutil.copy("runs/0/params.npz", "copy.npz")}, PLAIN))
+    copied = {"model.init": shutil.copy("runs/0/params.npz", "copy.npz")}
+    assert unchecked(train(WARM | arrays | ACCEPTED, PLAIN)) not in caplog.text
+    assert unchecked(train(WARM | arrays | {"model.init": "runs/1"}, PLAIN)) in caplog.text
+    assert unchecked(train(WARM | arrays | copied | ACCEPTED, PLAIN))
     LOG.rename(columns={"heat": "warmth"}).to_csv("renamed.csv", index=False)
-    assert unchecked(fit(LOG, path="renamed.csv", features=["warmth"]))
+    for keys in (arrays, arrays | copied, {"data": TABLE | {"path": "renamed.csv", "features": ["warmth"]}}):
+        with refused("on_training_examples"):
+            train(WARM | keys, PLAIN)
     assert not unchecked(fit(make_log(1), features=["heat"]))
     capsys.readouterr()
     assert main(["table", "runs/1"]) == 0

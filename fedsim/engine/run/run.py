@@ -454,7 +454,7 @@ def open_new_run(
     if data is None:
         (scenario,) = keep_tests_unseen([scenario])
     experiment = build_experiment(scenario, data, inputs)
-    reject_leaks(experiment)
+    reject_leaks(experiment, is_remote=options.get("destination") is not None)
     log_warnings(experiment)
     mkl.warn_of_missed_default()
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.

@@ -59,7 +59,7 @@ _ON_CLUSTER = (
     "a study on a cluster gets only these weights, so it cannot tell whether they have seen the test set, and no "
     "epsilon covers them; to check, run one round of each seed on your own machine"
 )
-_NO_RUN = "they are not in the folder of their run"
+_NO_RUN = "cannot check whether these weights have seen this run's test examples; name the folder of their run instead"
 _NEW_TEST_SET = (
     "`data.test_split_seed` keeps a split only for the same rows in the same order, so give a test set that it has "
     "not seen (`data.test_path`, or `x_test` of arrays)"
@@ -85,6 +85,7 @@ class WarmStart:
     differences : all other warnings.
     unchecked : why a leak may have been missed.
     exchanged : why the weights would predict other classes than the run's.
+    may_be_same_data : whether `unchecked` is likely enough to hide a leak that the user must accept it.
     """
 
     folder: Path
@@ -93,11 +94,13 @@ class WarmStart:
     differences: tuple[str, ...] = ()
     unchecked: str | None = None
     exchanged: str | None = None
+    may_be_same_data: bool = False
 
     @property
     def warnings(self) -> list[str]:
         """The lines to show before training."""
-        return [f"model.init: warning: {text}" for text in (self.unchecked, *self.differences) if text]
+        unchecked = None if self.may_be_same_data else self.unchecked
+        return [f"model.init: warning: {text}" for text in (unchecked, *self.differences) if text]
 
     def summarize(self) -> Summary:
         """Return the section of the summary."""
@@ -105,23 +108,26 @@ class WarmStart:
         return {WARM_START: {key: text for key, text in section.items() if text}}
 
 
-def reject_leaks(experiment: Experiment) -> None:
+def reject_leaks(experiment: Experiment, *, is_remote: bool) -> None:
     """Raise ScenarioError if a new run would be scored on examples that it or its source trains on."""
     if experiment.client_evaluation is not None:
         reject_scores_on_training_examples(experiment.scenario, experiment.data)
     try:
-        reject_leaking_source(NewRun(experiment.scenario, experiment.data, experiment.inputs))
+        reject_leaking_source(NewRun(experiment.scenario, experiment.data, experiment.inputs), is_remote=is_remote)
     except LeakError as error:
         raise add_source_locations(experiment.scenario, error) from None
 
 
-def reject_leaking_source(run: NewRun) -> None:
-    """Raise LeakError if the source has trained on the run's test examples, or numbers its classes otherwise."""
-    found = check_warm_start(run, is_remote=False)
-    if found is not None and found.exchanged:
+def reject_leaking_source(run: NewRun, *, is_remote: bool = False) -> None:
+    """Raise LeakError if the source may have trained on the run's test examples, or numbers its classes otherwise."""
+    found = check_warm_start(run, is_remote=is_remote)
+    if found is None:
+        return
+    if found.exchanged:
         raise LeakError(f"task.positive: {found.exchanged}")
-    if found is not None and found.leak and not run.scenario.evaluate.on_training_examples:
-        raise LeakError(f"model.init: {found.leak}; `evaluate.on_training_examples: true` accepts such scores")
+    problem = found.unchecked if found.may_be_same_data else found.leak
+    if problem and not run.scenario.evaluate.on_training_examples:
+        raise LeakError(f"model.init: {problem}; `evaluate.on_training_examples: true` accepts such scores")
 
 
 def check_warm_start(run: NewRun, *, is_remote: bool) -> WarmStart | None:
@@ -130,9 +136,8 @@ def check_warm_start(run: NewRun, *, is_remote: bool) -> WarmStart | None:
     if folder is None:
         weights = (Path(file.path) for file in run.inputs if file.key[:2] == ("model", "init"))
         if (path := next(weights, None)) and path.suffix == ".npz":
-            return WarmStart(
-                path.parent, None, None, unchecked=_ON_CLUSTER if is_remote else _describe_unchecked(_NO_RUN)
-            )
+            reason = _ON_CLUSTER if is_remote else _NO_RUN
+            return WarmStart(path.parent, None, None, unchecked=reason, may_be_same_data=not is_remote)
         return None
     try:
         source = RunMetadata.read(folder)
@@ -161,13 +166,19 @@ def check_warm_start(run: NewRun, *, is_remote: bool) -> WarmStart | None:
         part = next((part for part, examples in scored.items() if len(find_leaks(examples, seen))), None)
         leak = part and _describe_leak(part, run, source)
     unchecked = None
-    obstacle = _find_obstacle(record, own, has_fingerprints=scored is not None and seen is not None)
+    may_be_same_data = False
+    has_fingerprints = scored is not None and seen is not None
+    obstacle = _find_obstacle(record, own, has_fingerprints=has_fingerprints)
     # For the same data, the settings have shown whether the split is the same.
     if not leak and obstacle and not is_same_data:
         unchecked = _describe_unchecked(obstacle)
+        before, now = _list_data_files(run, source)
+        # Another file may hold the same rows in another form. Without fingerprints, this would refuse all transfer.
+        may_be_same_data = has_fingerprints and {*before.values()} != {*now.values()}
     elif not leak and inherited.get("unchecked"):
         unchecked = _describe_unchecked("their run began with weights that could not be checked")
-    return WarmStart(folder, seen, leak, tuple(differences), unchecked, _describe_exchange(record, own, source))
+    exchanged = _describe_exchange(record, own, source)
+    return WarmStart(folder, seen, leak, tuple(differences), unchecked, exchanged, may_be_same_data)
 
 
 def _describe_exchange(before: Mapping[str, Any], now: Mapping[str, Any], source: RunMetadata) -> str | None:

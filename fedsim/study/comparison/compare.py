@@ -67,7 +67,8 @@ from fedsim.study.tuning.optimized_metric import (
     check_metric_is_reported,
     check_ranked_metric,
     keep_budgets,
-    warn_if_not_measured,
+    reject_untrained_score,
+    warn_if_undefined,
 )
 from fedsim.study.tuning.planning import TuningGrid, build_tuning_grid, free_default_options
 from fedsim.study.tuning.tuning_options import HyperparameterTuningOptions, list_setting_keys, read_tuning_request
@@ -430,7 +431,7 @@ def _tune(study: ComparisonPlan, runner: StudyRunner, last: int, on_result: RunC
     for name, (part, progress) in searches.items():
         part.tuning = tunings[name]
         outcomes = (trial.outcome for trial in progress.trials if trial.run.entry not in part.tuning.metrics)
-        warn_if_not_measured(progress.grid.request.name_option("metric"), progress.metric, outcomes)
+        warn_if_undefined(progress.grid.request.name_option("metric"), progress.metric, outcomes)
         # What a card's records chose is no news, and is in its tables.
         tried = {trial.run.entry for trial in progress.trials if trial.outcome.curves is None}
         recorded = {trial.run.entry for trial in progress.trials} - tried
@@ -468,6 +469,9 @@ def _plan_setting(
         kept = free_default_options(tune, scenarios, written, changed)
         grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys)
         reject_leaking_trials(grid)
+        # A method whose clients are scored is tuned on their scores instead.
+        unscored = (point.tuning_scenario for point in grid.points if point.tuning_scenario.evaluate.clients is None)
+        reject_untrained_score(grid.request.name_option("metric"), grid.request.metric, unscored)
         caveats = [caveat for label in grid.searches for caveat in splits.list_caveats(scenarios[label])]
         caveats += [caveat for search in grid.searches.values() for caveat in search.list_caveats()]
         grid = replace(grid, setting=setting.name, caveats=tuple(dict.fromkeys(caveats)))

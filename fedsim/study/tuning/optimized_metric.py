@@ -12,6 +12,7 @@ from fedsim.metrics.main_metric import choose_main_metric
 from fedsim.metrics.registry import MAIN_METRICS, check_target_in_metric_range, explain_unrankable_metric
 from fedsim.metrics.validity import is_measured, is_undefined
 from fedsim.scenario import EarlyStoppingConfig, Scenario
+from fedsim.scenario.plugins import build_run_catalog
 
 log = logging.getLogger(__name__)
 
@@ -49,8 +50,8 @@ def choose_search_metric(runs: Sequence[RunResult]) -> str:
     return main
 
 
-def warn_if_not_measured(option: str, metric: str, runs: Iterable[RunResult]) -> None:
-    """Warn if runs are ranked by a meaningless or undefined value."""
+def warn_if_undefined(option: str, metric: str, runs: Iterable[RunResult]) -> None:
+    """Warn if runs are ranked by an undefined value."""
     runs = list(runs)
     if count := sum(is_undefined(metric, run.summary) for run in runs):
         text = (
@@ -58,14 +59,25 @@ def warn_if_not_measured(option: str, metric: str, runs: Iterable[RunResult]) ->
             "trials that diverged; a metric such as balanced_accuracy always has a value"
         )
         log.warning(text, option, metric, count, len(runs))
-    if all(is_measured(metric, run.summary) for run in runs):
-        return
-    log.warning(
-        "%s: runs are ranked by %s, which tables show as not measured. If parameters are private to the clients, "
-        "set `evaluate.clients` and rank by a metric personal_*",
-        option,
-        metric,
-    )
+
+
+def reject_untrained_score(option: str, metric: str | None, scenarios: Iterable[Scenario]) -> None:
+    """Raise a ScenarioError that names `option` if `metric` would score a global model that is partly untrained."""
+    from fedsim.engine.experiment import build_experiment
+
+    # The trials of one personal method keep the same tensors private, so one experiment answers for all.
+    for scenario in {repr(one.personal): one for one in scenarios if one.personal is not None}.values():
+        if metric is None and scenario.evaluate.clients is not None:
+            continue
+        if metric is not None and build_run_catalog(scenario).define(metric).model != "global":
+            continue
+        try:
+            is_untrained = build_experiment(scenario).is_global_model_untrained
+        except ScenarioError:  # The run reports it.
+            return
+        if is_untrained:
+            problem = f"{metric or 'the main metric'} scores a global model whose private tensors are never trained"
+            raise ScenarioError(f"{option}: {problem}; set `evaluate.clients: all`, and rank by a metric personal_*")
 
 
 def check_ranked_metric(option: str, metric: str, scenarios: Iterable[Scenario], target: float | None = None) -> None:

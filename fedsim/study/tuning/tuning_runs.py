@@ -138,7 +138,7 @@ class TuningProgress:
         """Return `metric`, or the method's own default if it does not report that."""
         metric = self.metric
         own = self._list_finished(label)
-        if own and self.grid.request.metric is None and not is_measured(metric, own[0].outcome.summary):
+        if own and not is_measured(metric, own[0].outcome.summary):
             return self._choose_default_metric(own)
         if not own or any(trial.read_last(metric, 1) for trial in own):
             return metric
