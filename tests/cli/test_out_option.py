@@ -54,6 +54,18 @@ def test_out_replaces_no_input_result_or_database_of_the_run(project):
     assert Path("old.csv").read_text().startswith("run,")
 
 
+def test_out_replaces_no_scenario_and_no_state_of_a_study_or_another_run(project, quick_studies):
+    Path("base.json").write_text('{"name": "s", "data": {"dataset": "synthetic", "clients": 2}, "model": "linear"}')
+    Path("s.yaml").write_text("extends: base.json\nrounds: 1\nengine: {kind: serial}\n")
+    fedsim.compare("s.yaml", ["fedavg"], seeds=1, parallel=1, out="study")
+    for name in ("s.yaml", "base.json", "study/.plan.json", "study/comparison.json", "run/rounds.csv"):
+        before = Path(name).read_bytes()
+        assert main(["export", "study", "--format", "csv", "--out", name]) == 2, name
+        assert Path(name).read_bytes() == before
+    for _ in range(2):
+        assert main(["export", "study", "--out", "study/values.csv"]) == 0
+
+
 def test_out_does_not_replace_the_file_that_a_data_function_is_given(project):
     code = "import numpy as np\n\ndef load(path: str):\n    rows = np.loadtxt(path, delimiter=',', skiprows=1)\n"
     Path("mine.py").write_text(code + "    return rows[:, :1].astype('f'), rows[:, 1].astype(int)\n")
