@@ -239,7 +239,8 @@ class Gossip(TracksExplicitKeys, PeerRule):
     """Whether to measure variances and correction factors in every round. With `correction: variance` it costs little.
     """
     consensus_lr: Annotated[float, Gt(0), Le(1)] = field(default=1.0, metadata=ADDED_LATER)
-    """A factor for the neighbors' mixing weights. With a lossy codec it must be small, such as 0.2 for top-10 %."""
+    """A factor for the neighbors' mixing weights. A lossy codec other than `float16` and `log` requires it, and it
+    must then be small, such as 0.2 for top-10 %."""
     tracking: bool = field(default=False, metadata=ADDED_LATER)
     """Whether clients correct their drift by gradient tracking (K-GT), which doubles the vectors in a message."""
     rejoin: Literal["keep", "pull"] = field(default="keep", metadata=ADDED_LATER)

@@ -179,7 +179,7 @@ def test_results_do_not_depend_on_nodes_or_resuming(run):
     "keys", [{"strategy.tracking": True}, {"strategy.asynchronous": {}}, {"uplink": {"codec": "topk", "k": 1}}], ids=str
 )
 def test_pull_is_rejected_where_it_has_no_meaning(keys):
-    scenario = change(CHURN, keys | {"client.momentum": 0})
+    scenario = change(CHURN, keys | {"client.momentum": 0, "strategy.consensus_lr": 0.5})
     with pytest.raises(ScenarioError) as error:
         from_dict(scenario)
     assert [problem.key for problem in error.value.problems] == ["strategy.rejoin"]

@@ -206,5 +206,5 @@ def test_warning_needs_more_than_a_fifth(trained, warns, run, caplog):
 )
 def test_option_is_rejected_where_it_has_no_meaning(key, value, others):
     with pytest.raises(ScenarioError) as error:
-        from_dict(change(RARE, {"strategy.preset": "plain", key: value, **others}))
+        from_dict(change(RARE, {"strategy.preset": "plain", "strategy.consensus_lr": 0.5, key: value, **others}))
     assert [problem.key for problem in error.value.problems] == [key]

@@ -5,8 +5,8 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.scenario import from_dict
-from fedsim.scenario.checks.warnings import find_warnings
+from fedsim.core.config.saved_scenarios import loading_saved_scenario
+from fedsim.scenario import from_dict, to_mapping
 from fedsim.strategies.peers.mixing_matrix import build_mixing_matrix
 from tests.combinations.cases import Result, change
 from tests.strategies.local_methods.conftest import TABLE
@@ -100,7 +100,8 @@ def test_mixing_weights_follow_their_formulas(options):
 
 
 def test_lossless_codec_changes_no_model(run):
-    plain, lossless = run(ABSENCES, VARIANCE), run(ABSENCES, VARIANCE | {"uplink": {"codec": "topk", "k": 8}})
+    plain = run(ABSENCES, VARIANCE)
+    lossless = run(ABSENCES, VARIANCE | {"uplink": {"codec": "topk", "k": 8}, "strategy.consensus_lr": 1.0})
     assert plain.arrays["nodes"].tobytes() == lossless.arrays["nodes"].tobytes()
 
 
@@ -159,10 +160,12 @@ def test_combinations_without_meaning_are_rejected(keys, key):
     assert key in {problem.key for problem in error.value.problems}
 
 
-@pytest.mark.parametrize(
-    ("keys", "warns"),
-    [({"uplink": TOP["uplink"]}, True), (TOP, False), (TOP | {"strategy.consensus_lr": 1.0}, False), ({}, False)],
-)
-def test_lossy_codec_warns_if_consensus_lr_is_unset(keys, warns):
-    warned = [problem.key for problem in find_warnings(from_dict(change(QUADRATIC, keys)))]
-    assert ("strategy.consensus_lr" in warned) == warns
+def test_a_lossy_codec_needs_consensus_lr():
+    unset = change(QUADRATIC, {"uplink": TOP["uplink"]})
+    with pytest.raises(ScenarioError, match=r"strategy\.consensus_lr"):
+        from_dict(unset)
+    with loading_saved_scenario():
+        assert from_dict(unset).strategy.consensus_lr == 1
+    for keys in ({"strategy.consensus_lr": 1.0}, {"uplink": "float16"}, {"uplink": "log"}):
+        scenario = from_dict(change(unset, keys))
+        assert from_dict(to_mapping(scenario)).strategy.consensus_lr == 1

@@ -47,7 +47,7 @@ def train(folder, scenario, **keys):
         ({"topology": "complete"}, {}, ("variance", "complete", "keep")),
         ({"asynchronous": {}}, {}, ("variance", "ring", "keep")),
         ({"tracking": True}, {}, ("variance", "ring", "keep")),
-        ({}, TOPK, ("variance", "ring", "keep")),
+        ({"consensus_lr": 0.2}, TOPK, ("variance", "ring", "keep")),
         ({"preset": "plain"}, {}, ("none", "ring", "keep")),
     ],
 )

@@ -15,7 +15,6 @@ from fedsim.data.text import Text
 from fedsim.data.traits import DataConfig
 from fedsim.personal.local import LocalOnly
 from fedsim.scenario.checks.consistency import predict_environment
-from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.idle_settings import (
     find_draws_of_absent_groups,
     find_empty_shares,
@@ -126,10 +125,6 @@ def _find_ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, .
         yield ("probe", "every"), f"the probe never runs, because the run ends after {scenario.rounds} rounds"
     if isinstance(uplink, NoCompression) and uplink.feedback != "none":
         yield ("uplink", "feedback"), "has no effect, because codec is none"
-    is_lossy = uplink is not None and not uplink.is_lossless(HUGE_VECTOR_SIZE)
-    if is_lossy and is_gossip(rule) and rule.consensus_lr == 1 and not rule.was_key_set_by_user("consensus_lr"):
-        text = "gossip with a lossy codec can diverge at the default of 1"
-        yield ("strategy", "consensus_lr"), f"{text}; set it, for example to 0.2 for top-10 %"
     if is_gossip(rule):
         yield from find_ineffective_gossip_options(rule)
         if scenario.server.average_rounds is not None:

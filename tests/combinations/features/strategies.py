@@ -45,7 +45,7 @@ STRATEGIES = {
     "fedsteer": strategy("fedsteer", core_size=2, selection_rounds=2, probabilities=PROBABILITIES),
     "amplified_scaffold": strategy("amplified_scaffold", period=2, factor=1.5),
     "scaffnew": strategy("scaffnew", "one step", keys={"client.local_steps": 1}),
-    "gossip": strategy("gossip", "peers", preset="plain"),
+    "gossip": strategy("gossip", "peers", preset="plain", consensus_lr=1.0),
     "gossip-async": strategy("gossip", "peers", preset="corrected", asynchronous=ASYNCHRONOUS),
     "clustered": strategy("clustered", after=2, clusters=2),
     **{

@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedsim.compression import Codec
+from fedsim.compression.float16 import Float16
+from fedsim.compression.log import Log
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig, Strategy
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import get_config_options
 from fedsim.plugins.users_members import get_function, is_used_by_own_methods, list_users_members
+from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.peers import is_gossip
 
@@ -66,6 +70,12 @@ def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> Problem
     for key, remedy in list_mean_changes(fitted):
         text = "does not keep the mean of all models, on which compressed gossip relies"
         yield ("strategy", key), f"{text}; {remedy}, or remove `uplink`"
+    # These codecs only round each entry. For the others, no one value learns at every rate of compression.
+    is_close = isinstance(uplink, Float16 | Log) or uplink.is_lossless(HUGE_VECTOR_SIZE)
+    is_chosen = strategy.consensus_lr != 1 or strategy.was_key_set_by_user("consensus_lr")
+    if not (is_close or is_chosen or is_loading_saved_scenario()):
+        text = "is required with a lossy codec, under which gossip can diverge at 1"
+        yield ("strategy", "consensus_lr"), f"{text}; try 0.2 for top-10 %, qsgd or sign, and 0.05 for top-1 %"
 
 
 def find_ineffective_gossip_options(rule: Gossip) -> ProblemIterator:
