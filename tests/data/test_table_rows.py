@@ -131,9 +131,9 @@ def test_rows_that_may_be_data_are_kept():
         assert "line 32" in errors(write_workbook([*SHEET, [name, 1.5, 40, 0]], path=f"{name}.xlsx"))["client"]
     texts = write("t.csv", "q,y\n" + "good,1\nbad,2\n" * 5 + "Total,15\n", text="q")
     assert (load(texts).texts["text"][-1], "line 12" in warnings(texts)["path"]) == ("Total", True)
-    grades = write("t.csv", "y,a\n" + "good,1\nbad,2\n" * 5 + "average,3\n", rename_labels={})
-    assert load(grades).num_classes == 3
-    assert "line 12" in "".join(text for _, text in Table(**grades).find_warnings_in(".", 1))
+    grades = write("t.csv", "y,a\n" + "good,1\nbad,2\n" * 5 + "average,3\n")
+    assert load(grades | {"rename_labels": {}}).num_classes == 3
+    assert "line 12" in errors(grades)["rename_labels"]
 
 
 def set_results(attributes, *values):
