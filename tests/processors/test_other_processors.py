@@ -16,8 +16,8 @@ from fedsim.clients.reproducible_numerics import set_reproducible_numerics
 from tests.engine.matrix import full_except
 
 ROOT = Path(__file__).parents[2]
-STORED_RUN = "tests/compat/test_stored_runs.py::test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release"
-STORED = ("0.1-exact", "0.4-stack", "0.5-one-example")
+STORED_RUN = "tests/compat/test_stored_runs.py::test_what_a_release_stored_opens_predicts_and_continues"
+STORED = ("0.1-stored-runs/exact", "0.4-stored-runs/stack", "0.5-stored-runs/one-example")
 QUICK = [
     "tests/processors/test_studies.py",
     *(f"{STORED_RUN}[{case}]" for case in STORED),
