@@ -1,6 +1,6 @@
 """Train one recorded run of each of a card's entries again, and compare it with its record.
 
-    python -m benchmarks.repeat real-fleet [--seed 21]
+    python -m benchmarks.repeat real-fleet [--seed 21] [--only ENTRY_OR_SETTING ...]
 
 The recorded trials choose the rates. On the machine of the record, the parameters and all curves must be equal bit for
 bit. On another, the last value of the card's first metric must differ by no more than the recorded seeds do. The exit
@@ -20,7 +20,7 @@ from fedsim.analysis.cards.records import RunRecord, read_records
 from fedsim.study.cards.reproduce import find_paper_reproduction_card, reproduce
 
 
-def repeat(card: str, seed: int | None = None) -> Iterator[tuple[str, bool]]:
+def repeat(card: str, seed: int | None = None, only: Sequence[str] = ()) -> Iterator[tuple[str, bool]]:
     """Yield a line for each entry and setting, and whether its run repeats. The default seed is the first."""
     path = find_paper_reproduction_card(card)
     shipped = path.parent / "results" / f"{path.stem}.jsonl"
@@ -34,10 +34,12 @@ def repeat(card: str, seed: int | None = None) -> Iterator[tuple[str, bool]]:
         file = Path(folder, "records.jsonl")
         lines = shipped.read_text("utf-8").splitlines(keepends=True)
         file.write_text("".join(line for line in lines if json.loads(line)["trial"] is not None), "utf-8")
-        result = reproduce(card, only=[f"seed={seed}"], record=file, out=Path(folder, "runs"))
+        result = reproduce(card, only=[f"seed={seed}", *only], record=file, out=Path(folder, "runs"))
         again = read_records(file)
+    settings, entries = ({record.key[part] for record in finals} for part in (0, 1))
+    selected = {*(settings & {*only} or settings), *(entries & {*only} or entries)}
     for record in finals:
-        if record.seed == seed:
+        if record.seed == seed and {*record.key[:2]} <= selected:
             peers = [other for other in finals if other.key[:2] == record.key[:2]]
             text, is_repeated = _compare(record, again.get(record.key), peers, result.card.shown_columns[0])
             yield f"{', '.join(filter(None, record.key[:2]))}, seed {seed}: {text}", is_repeated
@@ -62,8 +64,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("card")
     parser.add_argument("--seed", type=int)
+    parser.add_argument("--only", nargs="+", default=(), help="entries or settings; the default is all")
     arguments = parser.parse_args()
-    outcomes = dict(repeat(arguments.card, arguments.seed))
+    outcomes = dict(repeat(arguments.card, arguments.seed, arguments.only))
     print(*outcomes, sep="\n")
     return 0 if all(outcomes.values()) else 1
 
