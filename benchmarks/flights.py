@@ -3,10 +3,10 @@
     python -m benchmarks.flights FOLDER
 
 FOLDER holds `flights.csv`, and the comparison of `flights.yaml` in `study/`. The loops use nothing of fedsim, and train
-the same network: one for all aircraft, and one for each. Each holds out the latest fifth of its training rows, and
-trains until their error has not fallen for 50 epochs. It then trains on all rows for the best number of epochs. Of two
-optimizers, the one with the lower held-out error counts. Scores are the mean over the aircraft that the study sampled.
-A reference passes if its error is at most 5% above the loop's.
+the same network on the same inputs: one for all aircraft, and one for each. Each holds out the latest fifth of its
+training rows, and trains until their error has not fallen for 50 epochs. It then trains on all rows for the best number
+of epochs. Of two optimizers, the one with the lower held-out error counts. Scores are the mean over the aircraft that
+the study sampled. A reference passes if its error is at most 5% above the loop's.
 """
 
 from __future__ import annotations
@@ -34,17 +34,16 @@ Optimizer = Callable[..., torch.optim.Optimizer]
 
 
 class Flights:
-    """The standardized features and air times, in the order of departure."""
+    """The features and the standardized air times, in the order of departure."""
 
     def __init__(self, path: Path) -> None:
         self.table = table = pd.read_csv(path, parse_dates=["departure"])
         self.is_training = (table.departure < "2013-11-01").to_numpy()
-        numbers = table[["distance", "hour", "winter", "air_time"]]
-        numbers = (numbers - numbers[self.is_training].mean()) / numbers[self.is_training].std()
-        features = pd.concat([pd.get_dummies(table[["origin", "dest"]]), numbers.drop(columns="air_time")], axis=1)
+        features = pd.concat([pd.get_dummies(table[["origin", "dest"]]), table[["distance", "hour", "winter"]]], axis=1)
         self.x = torch.tensor(features.to_numpy(np.float32))
-        self.y = torch.tensor(numbers.air_time.to_numpy(np.float32))
         self.minutes = table.air_time[self.is_training].std()
+        air_time = (table.air_time - table.air_time[self.is_training].mean()) / self.minutes
+        self.y = torch.tensor(air_time.to_numpy(np.float32))
 
     def train(self, rows: np.ndarray, create_optimizer: Optimizer) -> Iterator[nn.Module]:
         """Yield the model after each epoch."""

@@ -8,10 +8,9 @@ data:
   time: departure
   test_after: 2013-11-01
   label: air_time  # In minutes.
-  features: [origin, dest, distance, hour, winter]
-  normalise: channel
+  features: [origin, dest, distance, hour, winter]  # prepare.py has standardized the numbers.
   scale_label: true
-model: {name: mlp, hidden: [32]}
+model: {name: mlp, hidden: [32], init: torch}
 task: {score: mae}
 client: {local_steps: 5, batch_size: 32, lr: 0.05}
 participation:
