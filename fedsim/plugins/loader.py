@@ -372,7 +372,7 @@ def is_installed_module(top_name: str) -> bool:
     except (ImportError, ValueError):
         return False
     paths = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []
-    return any(is_stdlib_or_site_packages_file(path) for path in paths if path)
+    return any(is_stdlib_or_site_packages_file(str(path)) for path in paths if path)
 
 
 def _is_source_file_unchanged(source: ModuleSource) -> bool:

@@ -46,7 +46,8 @@ def _list_users_roots(top: str) -> Iterator[str]:
         return
     if spec is None:
         return
-    for place in spec.submodule_search_locations or filter(None, [spec.origin]):
+    # Some packages give their location as a Path.
+    for place in map(str, spec.submodule_search_locations or filter(None, [spec.origin])):
         file = place if place.endswith(".py") else f"{place}/__init__.py"
         if not is_library_file(file):
             yield str(Path(place).parent)

@@ -384,13 +384,8 @@ def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str
 
 def _find_import_root(module: ModuleType) -> ModuleFolder | None:
     """Return the folder from which a user's module was imported, or None for an installed package or fedsim."""
-    file = getattr(module, "__file__", None)
-    if (
-        not file
-        or not file.endswith(".py")
-        or is_stdlib_or_site_packages_file(file)
-        or module.__name__.startswith("fedsim.")
-    ):
+    file = str(getattr(module, "__file__", None))
+    if not file.endswith(".py") or is_stdlib_or_site_packages_file(file) or module.__name__.startswith("fedsim."):
         return None
     parts = module.__name__.split(".")
     up = len(parts) - (0 if os.path.basename(file) == "__init__.py" else 1)
@@ -482,8 +477,8 @@ def _build_dataset_hash_reference(target: Any, hashing: Hashing) -> str:
 
 
 def _is_object_defined_in_module_file(module: ModuleType, name: str, target: Any) -> bool:
-    file = getattr(module, "__file__", None)
-    if not file or not file.endswith(".py") or not os.path.isfile(file):
+    file = str(getattr(module, "__file__", None))
+    if not file.endswith(".py") or not os.path.isfile(file):
         return False
     resolved: Any = module
     for part in name.split("."):

@@ -116,7 +116,7 @@ def is_instance_of_user_class(value: Any) -> bool:
 
 
 def _get_module_file(module: str) -> str:
-    return getattr(sys.modules.get(module), "__file__", None) or "<none>"
+    return str(getattr(sys.modules.get(module), "__file__", None) or "<none>")
 
 
 def _hash_user_variable(value: Any, known: Collection[int]) -> bytes:

@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ import pytest
 import fedsim
 from fedsim.core import Examples, ScenarioError
 from fedsim.engine.run.data_hash import hash_loaded_data
+from fedsim.plugins.outside_imports import find_outside_imports
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -135,6 +137,17 @@ def test_a_change_in_code_from_a_sibling_folder_trains_again(monkeypatch):
     second = compare(model="./net.py:build")
     assert "choice.py" in second.rerun_reason
     assert second.summary["params_sha256"] != first.summary["params_sha256"]
+
+
+def test_an_imported_package_may_give_its_location_as_a_path(tmp_path, monkeypatch):
+    package = tmp_path / "elsewhere/located"
+    package.mkdir(parents=True)
+    (package / "__init__.py").write_text("SIZE = 1")
+    Path("plugin.py").write_text("import located")
+    spec = ModuleSpec("located", None)
+    spec.submodule_search_locations = [package]
+    monkeypatch.setitem(sys.modules, "located", SimpleNamespace(__spec__=spec))
+    assert find_outside_imports([Path("plugin.py")]) == {"located": str(package / "__init__.py")}
 
 
 def test_a_study_that_was_killed_in_its_first_write_continues():

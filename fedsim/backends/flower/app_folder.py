@@ -124,11 +124,11 @@ def import_app_component(app: FlowerApp, component: str) -> Any:
 
 def _find_imported_app_modules(folder: Path) -> dict[str, str]:
     """Return the files of the imported modules that lie in the app's folder, by module name."""
-    files = {name: getattr(module, "__file__", None) for name, module in list(sys.modules.items())}
+    files = {name: str(getattr(module, "__file__", None) or "") for name, module in list(sys.modules.items())}
     return {
         name: file
         for name, file in files.items()
-        if name != "__main__" and file and folder.name in file  # a cheap filter, as there are thousands of modules
+        if name != "__main__" and folder.name in file  # a cheap filter, as there are thousands of modules
         if Path(file).is_relative_to(folder) and not is_library_file(file)
     }
 
