@@ -1,9 +1,9 @@
 """Measure the CPU seconds that `fedsim serve` spends on a run of a million rounds, and on the list of 10,000 runs.
 
-    python -m benchmarks.service [--old PATH_OF_FEDSIM_0.6] [--folder FOLDER] [--save]
+    python -m benchmarks.service [--folder FOLDER] [--save]
 
 The long run has random values of the metrics that its page reads. The list is that of `benchmarks.dashboard`. Each
-case gets a new server, and makes the requests of that release's page twice. The table has the medians of three turns.
+case gets a new server, and makes the requests of its page twice. The table has the medians of three turns.
 `--folder` keeps the databases.
 """
 
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -33,13 +32,12 @@ from fedsim.store.queries import list_metric_names
 
 ROUNDS, RUNS, TURNS = 1_000_000, 10_000, 3
 PAGE = ("runs/long", "runs/long/charts", "runs/long/notices")
-OLD_PAGE = ("runs/long", "groups/styles?run=long", "runs/long/stream", "runs/long/participation", "runs/long/notices")
 
 
 def create_databases(folder: Path) -> None:
-    """Write the list, and the long run as this release and as release 0.6 store it."""
+    """Write the list and the long run."""
     create_store(folder / "list", RUNS).close()
-    with create_store(folder / "old", 1) as store:
+    with create_store(folder / "long", 1) as store:
         (row,) = store.runs()
         read = {*select_dashboard_metrics(store, row.run), *PHASE_METRICS}
         names = [name for name in list_metric_names(store, row.run) if name in read]
@@ -52,8 +50,7 @@ def create_databases(folder: Path) -> None:
             cohort = "(SELECT * FROM blobs WHERE name = 'participants' LIMIT 1)"
             cohorts = f"SELECT 'long', name, r, dtype, shape, data FROM {cohort}, n"
             connection.execute(text(f"{rounds} INSERT INTO blobs {cohorts}"))
-    shutil.copytree(folder / "old", folder / "new")
-    with Store(folder / "new" / "fedsim.db") as store, store.write_transaction() as connection:
+    with Store(folder / "long" / "fedsim.db") as store, store.write_transaction() as connection:
         update_blocks(connection, [("long", name, round) for name in names for round in range(0, ROUNDS, BLOCK)])
 
 
@@ -79,24 +76,16 @@ def measure(program: str, folder: Path, paths: Sequence[str]) -> list[float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--old", help="the fedsim command of release 0.6")
     parser.add_argument("--folder", type=Path)
     parser.add_argument("--save", action="store_true")
     given = parser.parse_args()
     program = str(Path(sys.executable).with_name("fedsim"))
-    cases = [
-        ("A million rounds", program, "new", PAGE),
-        ("A million rounds, stored by 0.6", program, "old", PAGE),
-        ("A million rounds, served by 0.6", given.old, "old", OLD_PAGE),
-        ("10,000 runs", program, "list", ("groups",)),
-        ("10,000 runs, served by 0.6", given.old, "list", ("groups",)),
-    ]
+    cases = [("A million rounds", "long", PAGE), ("10,000 runs", "list", ("groups",))]
     with tempfile.TemporaryDirectory() as temporary:
         folder = (given.folder or Path(temporary)).absolute()
-        if not (folder / "new").exists():
+        if not (folder / "long").exists():
             create_databases(folder)
-        cases = [case for case in cases if case[1]]
-        turns = [[measure(command, folder / name, paths) for _, command, name, paths in cases] for _ in range(TURNS)]
+        turns = [[measure(program, folder / name, paths) for _, name, paths in cases] for _ in range(TURNS)]
     medians = zip(cases, np.median(turns, axis=0), strict=True)
     rows = [[case[0], *(f"{seconds:.2f}" for seconds in visits)] for case, visits in medians]
     publish("Service", table(["CPU seconds", "first visit", "second visit"], rows), given.save)
