@@ -207,10 +207,9 @@ class Client:
             model.examples = self._examples
         batches = self._load_batches() if model.examples is None else map(model.examples.read, parts)
         for number, batch in enumerate(batches, 1):
-            model.part = parts[number - 1]
             model.derive_key = partial(self._derive_key, number)
             model.rate = rate = self._lane.settings.for_local_step(number).rate
-            model.x = batch[0]
+            model.set_batch(batch[0], parts[number - 1])
             is_last = number == len(parts)
             step = hooks.begin_step(
                 self._row, number, rate, batch, positions[number - 1], lambda: model, is_last=is_last

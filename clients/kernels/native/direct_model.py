@@ -1,8 +1,8 @@
 """The fast way to differentiate a hook's loss: the library runs all layers, and autograd only the loss.
 
-The output and the features are then leaves of autograd's graph. A hook that needs more of the graph, as a gradient
-penalty does, repeats the step with `NativeModel`, which also takes the client's further steps. So the way that a step
-takes depends only on its client.
+The output and the features of the step's own pass are then leaves of autograd's graph. PyTorch replays the head only if
+a hook differentiates through it, as a gradient penalty does. Further passes join the graph as in `NativeModel`. No step
+is repeated, because a hook may have drawn random numbers, changed the batch or kept a tensor.
 
 A model that stays the same for the round, such as the global one, runs once on each of the client's examples.
 """
@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
 from math import isfinite
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -24,16 +24,20 @@ from fedsim.clients.kernels.native.examples import Batch, Examples
 from fedsim.clients.kernels.native.model import Extra, NativeModel
 from fedsim.clients.kernels.native.network import Sgd
 from fedsim.clients.kernels.native.passes import Passes
-from fedsim.clients.kernels.step_hooks.checks import is_interruption
 from fedsim.clients.kernels.step_hooks.models import ForwardPass, StepModel
-from fedsim.models.modules import random_generators, torch_private
+from fedsim.models.modules import torch_private
 
 _MAX_KEPT_FLOATS = 1 << 21
 _NO_GRADIENT = torch.empty(0)
 
 
-class _NeedsGraphError(Exception):
-    pass
+class _Weights(NamedTuple):
+    """One vector of parameters, with a leaf for each way in which a loss can depend on it."""
+
+    array: Floats
+    body: Tensor
+    read: Tensor
+    head: dict[int, Tensor]
 
 
 class DirectModel(NativeModel):
@@ -41,24 +45,38 @@ class DirectModel(NativeModel):
 
     Attributes
     ----------
-    examples : those of all steps, if they are known. The batch `x` has been read from their `part`.
+    examples : those of all steps, if they are known.
+    replays_head : whether a backward pass goes from the output to the features in PyTorch.
     """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
+        lane = self._lane
         self.examples: Examples | None = None
-        self.part = slice(0)
-        self.x: Tensor | None = None
+        self.replays_head = True
+        self._part = slice(0)
+        self._x: Tensor | None = None
+        self._x_bytes = b""
         self._own = self._params
-        self._weights = self._params.numpy()
         self._descends = False
-        self._needs_graph = self._training is None
-        self._has_user_loss = self._runner.loss.is_custom or not all(m.is_built_in for m in self._lane.loss_hooks)
+        self._has_user_hooks = not all(m.is_built_in for m in lane.batch_hooks + lane.loss_hooks + lane.gradient_hooks)
+        self._has_user_loss = self._runner.loss.is_custom or not all(m.is_built_in for m in lane.loss_hooks)
         if self._training is not None:
             self._training.whole.restrict()
-        self._leaves: list[Tensor] | None = None
+        self._weights: _Weights | None = None
+        self._leaves: list[Tensor] = []
         self._features: list[Tensor] = []
-        self._kept: dict[tuple[int, ...], list[Floats]] = {}
+        self._kept: dict[tuple[int, ...], tuple[list[bytes], list[Floats]]] = {}
+
+    def set_batch(self, x: Tensor, part: slice) -> None:
+        """Note the step's inputs, and the part of `examples` from which they were read."""
+        self._x = x
+        self._x_bytes = self._take_snapshot(x)
+        self._part = part
+
+    def _take_snapshot(self, tensor: Tensor) -> bytes:
+        # A tensor's version would miss a hook's writes through `.data` or NumPy.
+        return tensor.detach().numpy().tobytes() if self._has_user_hooks else b""
 
     def take_steps_itself(self, sgd: Sgd, frozen: Collection[int], private: Collection[int]) -> None:
         """Let `differentiate` take the SGD step with `rate` where it can. It then returns an empty gradient."""
@@ -68,102 +86,106 @@ class DirectModel(NativeModel):
             self._training.whole.restrict(frozen, private)
 
     def accepts(self, x: Tensor) -> bool:
-        return (x is self.x and not self._lane.runs_user_code) or super().accepts(x)
+        return (x is self._x and not self._lane.runs_user_code) or super().accepts(x)
 
     def read_params(self) -> Tensor:
-        # Few losses read the parameters, so they become a leaf only then.
-        if self._leaves is not None and not self._params.requires_grad:
-            self._params = self._params.detach().requires_grad_()
-        return self._params.clone()
+        return (self._params if self._weights is None else self._weights.read).clone()
 
     def predict(self, x: Tensor) -> ForwardPass:
-        if self._leaves is None:
-            return super().predict(x)
+        passes = self._training
+        weights = self._weights
         # The network holds the activations of one pass.
-        if self._training is None or self._leaves or not self.accepts(x):
-            self.require_graph()
-            raise _NeedsGraphError
-        network = self._training.whole
-        network.load(self._weights if self._params is self._own else self._params.detach().numpy(), self._statistics)
-        output, *features = self._leaves = network.forward_tensor(x)
-        for leaf in self._leaves:
-            leaf.requires_grad_()
-        if self._has_user_loss:
-            for k in range(1, len(features)):
-                features[k] = _Tripwire.apply(self, features[k], features[k - 1])  # type: ignore[no-untyped-call]
-            output = _Tripwire.apply(self, output, *features[-1:])  # type: ignore[no-untyped-call]
-            self._features = features
-        return self._training.describe([output, *features])
+        if passes is None or weights is None or self._leaves or not (torch.is_grad_enabled() and self.accepts(x)):
+            return super().predict(x)
+        if self._has_user_loss and not passes.can_replay_head:
+            return super().predict(x)
+        passes.whole.load(weights.array, self._statistics)
+        results = self._leaves = [result.requires_grad_() for result in passes.whole.forward_tensor(x)]
+        if not self._has_user_loss:
+            return passes.describe(results)
+        # A hook may change these in place, which a leaf forbids.
+        self._features = [leaf.clone() for leaf in results[1:]]
+        inputs = results[0], *self._features, *weights.head.values()
+        output = _Head.apply(self, passes, *inputs) if self._features else results[0].clone()  # type: ignore[no-untyped-call]
+        return passes.describe([output, *self._features])
 
-    def require_graph(self) -> None:
-        """Note that a hook has tried what needs the whole graph, even if it catches the error."""
-        if self._leaves is not None:
-            self._needs_graph = True
+    def _make_leaves(self, params: Tensor) -> _Weights:
+        head = {} if self._training is None else self._training.view_head(params)
+        return _Weights(
+            array=params.detach().numpy(),
+            body=params.detach().requires_grad_(),
+            read=params.detach().requires_grad_(),
+            head={k: weight.requires_grad_() for k, weight in head.items()},
+        )
+
+    @cached_property
+    def _own_weights(self) -> _Weights:
+        return self._make_leaves(self._own)
 
     def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
-        if self._needs_graph or self._training is None:
-            return super().differentiate(objective)
-        statistics = self._statistics.copy()
-        try:
-            errors, direct, extra = self._differentiate_results(objective)
-        except Exception as error:
-            if is_interruption(error):
-                raise
-            # A true error is raised again.
-            self._needs_graph = True
-        if self._needs_graph:
-            self._statistics[:] = statistics
-            if self._lane.runs_user_code:
-                random_generators.seed_global_generators(self.derive_key())
-            return super().differentiate(objective)
-        if self._descends and direct is None:
-            self._training.whole.backward_and_descend(errors, self.rate)
-            return _NO_GRADIENT, extra
-        gradient = torch.empty_like(self._params)
-        self._training.whole.backward(errors, gradient.numpy())
-        return gradient if direct is None else gradient.add_(direct), extra
-
-    def _differentiate_results(
-        self, objective: Callable[[StepModel], tuple[Tensor, Extra]]
-    ) -> tuple[list[Tensor | None], Tensor | None, Extra]:
-        """Return the loss's gradients at the output and the features, and at the parameters if it has read them."""
-        params = self._params
+        weights = self._weights = self._own_weights if self._params is self._own else self._make_leaves(self._params)
         self._leaves = []
+        self._features = []
         try:
-            with torch.enable_grad():
+            with self.holding(weights.body, weights.head), torch.enable_grad():
                 loss, extra = objective(self)
-            leaves = self._leaves
-            read = self._params
         finally:
-            self._params = params
-            self._leaves = None
-        errors = [*torch_private.compute_gradients(loss, leaves if read is params else [*leaves, read])]
-        direct = None if read is params else errors.pop()
-        # The optimizer skips the layers that the loss does not use, which only the graph knows.
-        if errors[0] is None or (self._has_user_loss and not self._are_plain(errors)):
-            raise _NeedsGraphError
-        return errors, direct, extra
+            self._weights = None
+        # Whatever watches the features' gradient must also see the part that comes through the head.
+        self.replays_head = any(z.retains_grad or torch_private.has_gradient_hooks(z) for z in self._features)
+        leaves = [weights.body, weights.read, *weights.head.values(), *self._leaves]
+        body, read, *others = torch_private.compute_gradients(loss, leaves)
+        self.replays_head = True
+        head = dict(zip(weights.head, others, strict=False))
+        return self._finish_gradient(others[len(head) :], body, read, head), extra
 
-    def _are_plain(self, errors: list[Tensor | None]) -> bool:
-        # A tensor's hook would miss the gradient that comes through the head, and a step would hide NaN from the check.
-        has_hooks = any(map(torch_private.has_gradient_hooks, self._features))
-        arrays = [error.numpy() for error in errors if error is not None]
-        return not has_hooks and isfinite(sum(map(np.vdot, arrays, arrays)))
+    def _finish_gradient(
+        self, errors: list[Tensor | None], body: Tensor | None, read: Tensor | None, head: dict[int, Tensor | None]
+    ) -> Tensor:
+        """Return the flat gradient, given those at the results of the step's own pass and at the `_Weights`."""
+        passes = self._training
+        uses_output = bool(errors) and errors[0] is not None
+        uses_pass = any(error is not None for error in errors)
+        self.unused = ()
+        if not uses_output and read is None:
+            uses_body = uses_pass or body is not None
+            indices = range(len(self._plan.program.sizes))
+            self.unused = [k for k in indices if (head[k] is None if k in head else not uses_body)]
+        is_only_pass = uses_output and all(part is None for part in (body, read, *head.values()))
+        if passes is not None and self._descends and is_only_pass and self._are_finite(errors):
+            passes.whole.backward_and_descend(errors, self.rate)
+            return _NO_GRADIENT
+        # The library writes nothing for frozen parameters.
+        gradient = torch.zeros_like(self._params)
+        if passes is not None and uses_pass:
+            passes.whole.backward(errors, gradient.numpy())
+        for whole in (body, read):
+            if whole is not None:
+                gradient.add_(whole)
+        for k, part in head.items():
+            if passes is not None and part is not None:
+                gradient[passes.head_parts[k]].add_(part.reshape(-1))
+        return gradient
+
+    def _are_finite(self, errors: list[Tensor | None]) -> bool:
+        # A step would hide NaN from the check of a user's loss.
+        arrays = [error.numpy() for error in errors if error is not None and self._has_user_loss]
+        return isfinite(sum(map(np.vdot, arrays, arrays)))
 
     def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
         passes = self._frozen
         if passes is None or not self.accepts(x):
             return super().predict_frozen(params, x, buffers)
-        if x is self.x and self.examples is not None and not torch_private.get_version(x):
+        if x is self._x and self.examples is not None and self._take_snapshot(x) == self._x_bytes:
             tensors = (params, *buffers.values())
             key = tuple(map(Tensor.data_ptr, tensors))
             if key not in self._kept and all(map(self._lane.holds, tensors)) and self._can_keep(passes):
                 self._load_frozen(passes, params, buffers)
                 results = passes.whole.forward(*self._distinct[0].split(passes.whole.pass_limit))
-                self._kept[key] = [result.numpy() for result in results]
-            if key in self._kept:
-                rows = self._distinct[1][self.part]
-                return passes.describe([copy_to_aligned_tensor(table.take(rows, 0)) for table in self._kept[key]])
+                self._kept[key] = list(map(self._take_snapshot, tensors)), [result.numpy() for result in results]
+            if key in self._kept and self._kept[key][0] == list(map(self._take_snapshot, tensors)):
+                rows = self._distinct[1][self._part]
+                return passes.describe([copy_to_aligned_tensor(table.take(rows, 0)) for table in self._kept[key][1]])
         self._load_frozen(passes, params, buffers)
         return passes.describe(passes.whole.forward_tensor(x))
 
@@ -188,15 +210,24 @@ class DirectModel(NativeModel):
         passes.whole.load(as_floats(weights.numpy()), statistics)
 
 
-class _Tripwire(torch.autograd.Function):
-    """Stands for the layers from some features to a result, and notices if a hook differentiates through them."""
+class _Head(torch.autograd.Function):
+    """Joins the library's output to the features and the head's parameters, from which it was computed."""
 
     @staticmethod
-    def forward(ctx: Any, model: DirectModel, result: Tensor, *features: Tensor) -> Tensor:
+    def forward(ctx: Any, model: DirectModel, passes: Passes, output: Tensor, *inputs: Tensor) -> Tensor:
         ctx.model = model
-        return copy_to_aligned_tensor(result.detach().numpy())
+        ctx.passes = passes
+        ctx.save_for_backward(*inputs)
+        return copy_to_aligned_tensor(output.detach().numpy())
 
     @staticmethod
     def backward(ctx: Any, error: Tensor) -> tuple[Tensor | None, ...]:
-        ctx.model.require_graph()
-        return (None, error, None)[: len(ctx.needs_input_grad)]
+        # Reading them raises autograd's error if a hook has changed the features in place.
+        saved = ctx.saved_tensors
+        if not ctx.model.replays_head:
+            return None, None, error, *(None for _ in saved)
+        with torch.enable_grad():
+            # The views keep the features' hooks from running twice.
+            inputs = [tensor.view_as(tensor) for tensor in saved]
+            output = ctx.passes.run_head(inputs[0], dict(zip(ctx.passes.head_parts, inputs[1:], strict=True))).output
+        return None, None, None, *torch.autograd.grad(output, inputs, error, create_graph=torch.is_grad_enabled())

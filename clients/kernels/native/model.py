@@ -5,6 +5,7 @@ The module itself runs a pass that the library cannot, such as one that a hook d
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from typing import TypeVar
@@ -102,14 +103,14 @@ class NativeModel(LibraryModel):
             params = params.detach().requires_grad_()
         if self._training is None or not self.accepts(x):
             return self._run_module(x, params, self._statistics)
-        head = self._training.copy_head(params) if self._head is None else self._head
+        head = self._training.view_head(params) if self._head is None else self._head
         return self._training.run(x, params, head, self._statistics)
 
     def predict_frozen(self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor]) -> ForwardPass:
         statistics = self._plan.program.statistics.replace(self._start_statistics, buffers)
         params = params.detach().float().contiguous()
         if self._frozen is not None and self.accepts(x):
-            return self._frozen.run(x, params, self._frozen.copy_head(params), statistics)
+            return self._frozen.run(x, params, self._frozen.view_head(params), statistics)
         with torch.no_grad(), evaluation_mode([self._runner.module]):
             return self._run_module(x, params, statistics)
 
@@ -125,21 +126,9 @@ class NativeModel(LibraryModel):
             statistics[:] = layout.replace(statistics, buffers)
         return result
 
+    @abstractmethod
     def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
-        # The head's parameters are leaves of their own, because the gradient of a slice is as long as the model.
-        leaf = self._params.detach().requires_grad_()
-        head = {} if self._training is None else self._training.copy_head(leaf)
-        leaves = [leaf, *(weight.requires_grad_() for weight in head.values())]
-        with self.holding(leaf, head), torch.enable_grad():
-            loss, extra = objective(self)
-        found: list[Tensor | None] = list(torch.autograd.grad(loss, leaves, allow_unused=True))
-        gradient = torch.zeros_like(leaf) if found[0] is None else found[0].contiguous()
-        parts = dict(zip(head, found[1:], strict=True))
-        self.unused = [index for index in range(len(self._plan.program.sizes)) if parts.get(index, found[0]) is None]
-        for index, part in parts.items():
-            if part is not None and self._training is not None:
-                gradient[self._training.head_parts[index]].add_(part.reshape(-1))
-        return gradient, extra
+        """As `StepModel.differentiate`."""
 
     def differentiate_task(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
         # The library's own cross-entropy would round differently than it does beside a hook on the loss.

@@ -286,7 +286,8 @@ class Network:
             return self.forward(*batch.split(size if self._for_training else self.pass_limit))
         # Copying a batch to where the last one lay takes less time than describing it to the library.
         staged = self._staged
-        if staged is None or staged.size != size or staged is not self.arrays.get("batch"):
+        is_current = staged is self.arrays.get("batch")
+        if staged is None or staged.size != size or not is_current:
             staged = self._staged = Batch(Examples(np.empty(x.shape, np.float32)), 0, size)
             self._read(staged)
         assert self.memory is not None

@@ -75,6 +75,10 @@ class Passes:
         self._idle: list[Network] = []
         program = lower(table, weights, plan.program.statistics, needs_two_examples=plan.needs_two_examples)
         self._features = sorted({table.submodules[name][0] for name in watched})
+        self.can_replay_head = len(self._features) < 2 and not any(
+            isinstance(layer.operation, ops.Dropout) for layer in self._head
+        )
+        """Whether `run_head` turns the only features of `whole` into its output."""
         inputs = {id(weights[node.weight]): node.inputs[0] for node in program.nodes if node.weight is not None}
         features = tuple(inputs[id(cast(ops.Dense, table.layers[k].operation).weight)] for k in self._features)
         self.whole = Network(replace(program, features=features), for_training=table is plan.program.table)
@@ -88,10 +92,10 @@ class Passes:
         calls = [(name, module, values.get(index)) for name, module, index in self._calls]
         return ForwardPass(output, calls, None, values.get(self._last_input))
 
-    def copy_head(self, params: Tensor) -> dict[int, Tensor]:
-        """Return the head's parameters by their index. They are copies, because rounding depends on alignment."""
+    def view_head(self, params: Tensor) -> dict[int, Tensor]:
+        """Return the head's parameters by their index, outside autograd's graph."""
         flat = params.detach().numpy()
-        return {k: torch.from_numpy(flat[part].reshape(self._shapes[k])).clone() for k, part in self.head_parts.items()}
+        return {k: torch.from_numpy(flat[part].reshape(self._shapes[k])) for k, part in self.head_parts.items()}
 
     def run(self, x: Tensor, params: Tensor, head: Mapping[int, Tensor], statistics: Floats) -> ForwardPass:
         """Run the body with `params`, and the head with `head`."""
@@ -101,6 +105,12 @@ class Passes:
             network = self._without_gradients
             network.load(params.detach().numpy(), statistics)
             value = network.predict(network.draw_masks(Batch.from_tensors(x)))
+        return self.run_head(value, head)
+
+    def run_head(self, value: Tensor, head: Mapping[int, Tensor]) -> ForwardPass:
+        """Run the head on the body's result."""
+        # Rounding depends on alignment.
+        head = {k: weight.clone() for k, weight in head.items()}
         values = {}
         for index, layer in enumerate(self._head, self._cut):
             values[index] = value
