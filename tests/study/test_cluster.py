@@ -104,7 +104,7 @@ def test_cluster_study_equals_a_local_one(
         parallel=1,
         on_progress=messages.append,
     )
-    assert ["in 12 runs" in text for text in caplog.messages if text.startswith("evaluate.clients")] == [True, True]
+    assert sum(text.startswith("data.test_per_client") for text in caplog.messages) == 2
     assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", messages[0])
     assert [point.outcome.status for point in there.points if point.outcome] == ["completed"] * 8 + ["diverged"] * 4
     assert read_results(tmp_path / "there") == read_results(tmp_path / "here")

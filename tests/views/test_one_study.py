@@ -25,7 +25,7 @@ LABEL = "=<script>$^$ 5%"
 IN_LATEX = r"=\textless{}script\textgreater{}\$\textasciicircum{}\$ 5\%"
 IN_MARKDOWN = r"=\<script\>\$^\$ 5%"
 GOSSIP = "Gossip (preset = corrected, topology = regular, degree = 6)"
-NAMES = ["FedAvg", "FedVARP", "FedStale (β = 0.3)", LABEL, GOSSIP]
+NAMES = ["FedAvg", "FedVARP", "FedStale-recent (β = 0.3)", LABEL, GOSSIP]
 STUDY = {
     "name": "five",
     "rounds": 3,
@@ -36,7 +36,7 @@ STUDY = {
     "compare": [
         "fedavg",
         "fedvarp",
-        {"name": "fedstale", "beta": 0.3},
+        {"name": "fedstale_recent", "beta": 0.3},
         {"name": "fedau", "label": LABEL},
         {"name": "gossip", "preset": "corrected", "topology": {"kind": "regular", "degree": 6}},
     ],
@@ -150,7 +150,7 @@ def test_the_answer_has_the_late_variance_and_the_traffic(study):
 def test_a_label_is_no_formula_and_programs_keep_their_labels(study):
     assert pd.read_csv(io.StringIO(fedsim.table(study[0], format="csv"))).strategy[3] == f"'{LABEL}"
     for name in ("comparison.csv", "table.csv"):
-        assert pd.read_csv(study[0] / name).strategy[2:4].tolist() == ["fedstale:beta=0.3", "fedau"]
+        assert pd.read_csv(study[0] / name).strategy[2:4].tolist() == ["fedstale_recent:beta=0.3", "fedau"]
 
 
 @pytest.mark.needs("pdflatex")
