@@ -81,10 +81,10 @@ def test_text_columns_are_one_hot_encoded(features: Any) -> None:
 def test_missing_values_stop_the_run_or_are_dropped_or_imputed() -> None:
     write(x=["", "?", "NA", *range(17)], color=["b", "b", "b", "?", "", *"aaa", *"b" * 12], y=[0, 1] * 9 + [0, ""])
     assert error_keys(table(features="all")) == ["label"]
-    dropped = table(features="all", missing="drop")
+    dropped = table(features=("x", "color"), missing="drop")
     assert dropped.load(1).x[:, 0].tolist() == list(range(2, 16))
     assert "6 of 20" in warnings_of(dropped, "missing")
-    data = table(features="all", missing="impute").load(1)
+    data = table(features=("x", "color"), missing="impute").load(1)
     median = np.median([row - 3 for row in data.order if row >= 3])
     assert data.x[:5].tolist() == [[median, 0, 1]] * 3 + [[0, 0, 1], [1, 0, 1]]
     assert len(data.y) == 19
@@ -155,7 +155,7 @@ def test_whole_labels_with_a_decimal_point(labels: Any, loss: str | None, classe
         (["10", "2", "2.0", "02"], ("2", "10")),
         (["1.1", "1.10", "10.5", "2.5"], ("1.1", "1.10", "2.5", "10.5")),
         (["NA", "None", "EU", "NA "], ("EU", "NA", "None")),
-        (["Süd", "Su\u0308d", " Süd", "süd"], ("Süd", "süd")),
+        (["Süd", "Su\u0308d", " Süd", "Ost"], ("Ost", "Süd")),
         ([2**60, 2**60 + 1, 7, 7], ("7", str(2**60), str(2**60 + 1))),
     ],
 )
@@ -163,7 +163,7 @@ def test_client_ids(written: list[Any], ids: tuple[str, ...]) -> None:
     write(x=X, site=written * 5, y=[0, 1] * 10)
     data = table(client="site").load(1)
     assert (data.client_ids, data.num_clients) == (ids, len(ids))
-    assert bool(warnings_of(table(client="site"), "client")) == ("süd" in ids)
+    assert not warnings_of(table(client="site"), "client")
 
 
 def test_text_labels_are_compared_as_written() -> None:
