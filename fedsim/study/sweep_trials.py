@@ -157,7 +157,7 @@ class SearchTrialScorer:
         else:  # A metric with a suffix, such as probe_variance.fedvarp, has no column in rounds.csv.
             rows = load_run(run.folder)
             points = rows[rows["metric"] == self.metric][["round", "value"]]
-        if points.empty or not is_measured(self.metric, run.summary):
+        if points.empty or not is_measured(str(self.metric), run.summary):
             choices = ", ".join(name for name in run.final if name != "round" and is_measured(name, run.summary))
             raise ScenarioError(f"sweep.metric: {self.metric} was not measured in {run.folder}; choose from {choices}")
         return dict(zip(*(points[name].tolist() for name in points), strict=True))
