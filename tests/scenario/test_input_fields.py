@@ -46,6 +46,7 @@ NON_INPUT_FIELDS = {
     *((name, "encoding") for name in ("Text", "Indices", "Schedule", "TableProbabilities", "Devices", "EdgeList")),
     ("Trace", "rare_classes"),
     ("Table", "exclude"),
+    ("Table", "ids"),
     *(("LearningTask", name) for name in ("positive", "score")),
     ("Scenario", "name"),
     ("Scenario", "folder"),  # where inputs are looked for

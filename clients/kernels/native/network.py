@@ -118,8 +118,7 @@ class Network:
     def load(self, weights: Floats, statistics: Floats) -> None:
         """Use these vectors, without copying them."""
         self._point(self.call, "weights", weights, self._size)
-        if self.program.statistics.size:
-            self._point(self.call, "statistics", statistics, self.program.statistics.size)
+        self._point(self.call, "statistics", statistics, self.program.statistics.size)
 
     def restrict(self, frozen: Collection[int] = frozenset(), private: Collection[int] = frozenset()) -> None:
         """Say which parameters get no gradient, and which no proximal term."""
