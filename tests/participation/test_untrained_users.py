@@ -21,7 +21,7 @@ IDS = {
     "from 0": list(range(10)),
     "from 1": list(range(1, 11)),
     "gaps": [0, 1, 2, 4, 5, 7, 8, 9, 12, 30],
-    "text": ["ann", "bob", "cy", "dee", "Eve", "eve", "fay lee", "gus", "7", "0"],
+    "text": ["ann", "bob", "cy", "dee", "Eve", "eva", "fay lee", "gus", "7", "0"],
 }
 
 

@@ -62,7 +62,7 @@ def find_keys(tmp_path_factory):
     [
         ({"client": {"work": "zeroth_order"}}, "client.work"),
         ({"personal": {"method": "ditto"}}, "personal.method"),
-        ({"uplink": {"codec": "sign", "feedback": "ef14"}}, "uplink.feedback"),
+        ({"uplink": {"codec": "float16", "feedback": "ef14"}}, "uplink.feedback"),
         ({"evaluate": {"clients": "all", "held_out": 0.5}}, "evaluate.held_out"),
         ({"probe": {"every": 1}}, "probe"),
         (BUFFERED, "strategy.name"),
