@@ -16,8 +16,14 @@ from tests.compat.lasting_worker import get_lasting_worker
 
 
 @cache
-def read_archive(release: str) -> bytes:
-    return lzma.decompress((RELEASES / release / "stored.tar.xz").read_bytes())
+def read_archive(release: str, name: str = "stored") -> bytes:
+    return lzma.decompress((RELEASES / release / f"{name}.tar.xz").read_bytes())
+
+
+def extract(release: str, name: str, folder: Path, *members: str) -> None:
+    """Unpack a frozen archive. Python's tarfile takes longer than most tests, and a bare machine has no `xz`."""
+    command = ["tar", "-xf", "-", "--no-same-owner", *members]
+    subprocess.run(command, input=read_archive(release, name), cwd=folder, check=True)
 
 
 @pytest.fixture
@@ -28,8 +34,7 @@ def unpack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], P
     monkeypatch.setattr("fedsim.engine.run.mkl_worker.ChildProcess", get_lasting_worker)
 
     def unpacked(release: str) -> Path:
-        # Python's tarfile takes longer than most of these tests.
-        subprocess.run(["tar", "-xf", "-", "--no-same-owner"], input=read_archive(release), cwd=tmp_path, check=True)
+        extract(release, "stored", tmp_path)
         monkeypatch.chdir(tmp_path / "project")
         return tmp_path / "project"
 

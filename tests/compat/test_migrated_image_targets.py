@@ -1,7 +1,6 @@
 """Migrations write the keys with which an old run on images keeps its targets."""
 
 import json
-import subprocess
 
 import pytest
 
@@ -9,7 +8,7 @@ import fedsim
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.migrations.releases import FORMATS
 from fedsim.scenario import load
-from tests.compat.freeze import RELEASES
+from tests.compat.conftest import extract
 
 
 @pytest.mark.parametrize(("release", "move_targets"), [("0.4", False), ("0.5", None)])
@@ -23,5 +22,5 @@ def test_augmentation_moves_no_targets_in_a_run_that_began_without_that(release,
 
 
 def test_no_class_folder_of_an_old_run_is_taken_for_masks(tmp_path):
-    subprocess.run(["tar", "-xf", RELEASES / "0.3/added.tar.xz", "--no-same-owner"], cwd=tmp_path, check=True)
+    extract("0.3", "added", tmp_path)
     assert RunMetadata.read(tmp_path / "project/runs/numbered-classes").scenario["data"]["masks"] is False

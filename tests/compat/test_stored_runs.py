@@ -3,7 +3,6 @@
 import json
 import lzma
 import shutil
-import subprocess
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,6 +20,7 @@ from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.store.database import Store
 from tests.compat import predictions
+from tests.compat.conftest import extract
 from tests.compat.freeze import RELEASES, list_releases
 from tests.compat.lasting_worker import get_lasting_worker
 from tests.compat.write_files import MORE_ROUNDS, RUNS, TOKEN
@@ -90,8 +90,7 @@ def originals(tmp_path_factory):
     @cache
     def unpack(release, archive):
         folder = tmp_path_factory.mktemp("release")
-        path = RELEASES / release / f"{archive}.tar.xz"
-        subprocess.run(["tar", "-xf", path, "--no-same-owner"], cwd=folder, check=True)
+        extract(release, archive, folder)
         return folder / "project"
 
     return unpack

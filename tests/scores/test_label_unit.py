@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +13,7 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, scenario_hash
-from tests.compat.freeze import RELEASES
+from tests.compat.conftest import extract
 from tests.scores.conftest import describe, train
 
 pytestmark = pytest.mark.slow
@@ -174,7 +173,7 @@ def test_the_unit_is_part_of_the_hash_and_needs_a_scaled_label():
 
 def test_a_stored_run_keeps_its_unit_and_is_not_ranked_against_a_new_one(monkeypatch):
     members = "project/data/meters.csv", "project/runs/windows"
-    subprocess.run(["tar", "-xf", RELEASES / "0.12/stored.tar.xz", "--no-same-owner", *members], check=True)
+    extract("0.12", "stored", Path(), *members)
     monkeypatch.chdir("project")
     old = fedsim.open_run("runs/windows")
     assert "test mae, in standard deviations" in fedsim.table(old.folder, metric="test_mae", format="text")
