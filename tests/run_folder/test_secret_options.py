@@ -160,6 +160,8 @@ def test_a_secret_on_an_axis_names_no_setting():
 
 def test_a_deployment_neither_stores_nor_logs_a_secret_and_continues(monkeypatch, caplog):
     monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)
+    # An earlier test may have changed the level of this logger.
+    caplog.set_level("INFO", "flwr")
     start = {"train_config": ConfigRecord({"hf-token": SECRET})}
     for rounds in (1, 2):
         deploy(SuperLink({500: 0}), RULE["name"], rounds, api_key=RULE["api_key"], out="runs/a", start=start)
