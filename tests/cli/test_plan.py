@@ -115,3 +115,10 @@ def test_run_that_does_not_fit_is_rejected_without_trial_rounds(
 def test_plan_rejects_an_invalid_scenario(scenario: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", str(scenario), "--set", "strategy.name=fedstall"]) == 2
     assert "did you mean 'fedstale'" in capsys.readouterr().err.lower().replace("fedstale?", "'fedstale'?")
+
+
+def test_the_timed_rounds_do_not_warn_of_clients_that_come_later(scenario, caplog):
+    Path("log.csv").write_text("client,start_s,end_s\n0,0,200\n1,100,200\n2,100,200\n3,100,200\n")
+    keys = ["participation={kind: trace, file: log.csv, round_s: 1}", "strategy=fedavg"]
+    assert estimate_run_resources(load(scenario, keys)).timings
+    assert "never train" not in caplog.text

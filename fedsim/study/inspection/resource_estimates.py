@@ -20,6 +20,7 @@ from fedsim.engine.run.host_count import MIN_HOST_BYTES, MODEL_COPIES_PER_HOST
 from fedsim.engine.run.memory_capacity import MAX_USED_FRACTION, estimate_client_state_size, format_bytes
 from fedsim.engine.run.run import execute_run
 from fedsim.engine.run.temporary_folder import temporary_run_folder
+from fedsim.engine.trained.unseen_tests import without_warnings
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
@@ -297,7 +298,8 @@ def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialRunTimings:
         probe=None if scenario.probe is None else replace(scenario.probe, every=max(2, rounds)),
     )
     collector = _InMemoryMetricSink()
-    with temporary_run_folder("fedsim-plan-") as folder:
+    # What such a short run warns of, such as clients that never train, need not hold for the whole run.
+    with temporary_run_folder("fedsim-plan-") as folder, without_warnings():
         run = execute_run(short, out=folder, sinks=[collector], data=experiment.data)
     seconds = collector.get_values("round_s")
     steady = seconds[1:] or seconds
