@@ -8,7 +8,8 @@ data:
   time: departure
   test_after: 2013-11-01
   label: air_time  # In minutes.
-  features: [origin, dest, distance, hour, winter]  # prepare.py has standardized the numbers.
+  features: [origin, dest, distance, hour, winter]
+  normalise: channel
   scale_label: true
 model: {name: mlp, hidden: [32], init: torch}
 task: {score: mae}

@@ -24,10 +24,6 @@ table.insert(1, "departure", departure)
 # The winds follow the season. This is 1 at New Year, and -1 in July.
 table.insert(6, "winter", np.cos(2 * np.pi * scheduled.dt.day_of_year / 365).round(3))
 table = table.sort_values(["departure", "aircraft"])
-# `normalise: channel` would also standardize the one-hot columns, and give a rare airport a value above 20.
-numbers = ["distance", "hour", "winter"]
-training = table.loc[table.departure < "2013-11-01", numbers]
-table[numbers] = (table[numbers] - training.mean()) / training.std()
 table.to_csv("flights.csv", index=False)
 
 online = {"aircraft": table.aircraft, "start": table.departure - pd.Timedelta(minutes=90), "end": table.departure}

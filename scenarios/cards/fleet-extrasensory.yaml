@@ -17,6 +17,7 @@ data:
   missing: impute
   missing_values: []  # No number stands for a missing reading.
   normalize: channel
+  scale_categories: true  # As in the records. All features are numbers.
 model: {name: mlp, hidden: [64]}
 task: {metrics: [f1_macro, accuracy], score: f1_macro}
 client: {local_steps: 10, batch_size: 32, lr: 0.05}

@@ -78,13 +78,15 @@ def is_blurred_by_float32(values: npt.NDArray[Any]) -> bool:
     return bool(FLOAT64_NOISE * abs(values.mean()) < values.std() < noise / _MAX_ROUNDING_NOISE)
 
 
-def normalize_data(data: Partitioned, normalization: Normalization, layout: str | None = None) -> Partitioned:
+def normalize_data(
+    data: Partitioned, normalization: Normalization, layout: str | None = None, one_hot: Sequence[int] = ()
+) -> Partitioned:
     """Return client data whose training and test features are standardized per channel, as (x - mean) / std.
 
     A channel is an entry on an example's first axis: a color of an image, or one feature of a vector. `normalization`
     either gives the mean and standard deviation, or is "channel". With "channel", both are computed over the training
     examples of the clients that are not held out (the variance has the denominator n).
-    A constant channel is divided by 1.
+    A constant channel is divided by 1, and the channels in `one_hot` keep the values 0 and 1.
     With the layout `series`, the channels are the sensors on the last axis.
 
     Raises
@@ -101,6 +103,8 @@ def normalize_data(data: Partitioned, normalization: Normalization, layout: str 
         mean, std = normalization.to_arrays(channels)
     else:
         mean, std = compute_channel_statistics(x, list_fitting_rows(data), data.divisor)
+        mean[[*one_hot]] = 0
+        std[[*one_hot]] = 1 / data.divisor
     shape = (1, channels) if layout == "series" else (channels, *[1] * (len(data.input_shape) - 1))
     shift, scale = (values.astype(np.float32).reshape(shape) for values in (mean, std))
     test = data.test

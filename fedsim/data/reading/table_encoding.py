@@ -71,6 +71,16 @@ def count_ids(encodings: Sequence[ColumnEncoding]) -> dict[int, int]:
     return {start: len(one.categories) + 1 for start, one in pairs if isinstance(one, IdEncoding)}
 
 
+def list_one_hot_inputs(encodings: Sequence[ColumnEncoding]) -> list[int]:
+    """Return the positions of the inputs that mark a category.
+
+    >>> list_one_hot_inputs([ColumnEncoding("age", None, None), ColumnEncoding("color", ("blue", "red"), None)])
+    [1, 2]
+    """
+    is_one_hot = [one.categories is not None and not isinstance(one, IdEncoding) for one in encodings]
+    return np.flatnonzero(np.repeat(is_one_hot, [one.width for one in encodings])).tolist()
+
+
 @dataclass(frozen=True)
 class EncodedTable(Partitioned):
     """Client data from a table, with everything that is needed to apply the trained model to new rows."""

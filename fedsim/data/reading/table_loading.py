@@ -37,6 +37,7 @@ from fedsim.data.reading.table_encoding import (
     describe_untrained_features,
     drop_untrained_features,
     fit_encodings,
+    list_one_hot_inputs,
 )
 from fedsim.data.reading.table_fingerprints import fingerprint_table
 from fedsim.data.reading.table_gaps import fill_gaps, fit_client_fills
@@ -128,7 +129,15 @@ def load_table(
     test = Examples(np.divide(x[split.test.x[:, 0]], np.float32(divisor), dtype=np.float32), split.test.y)
     for array in (x, test.x):
         array.setflags(write=False)
-    return normalize_data(replace(encoded, x=x[: table.num_main_rows], test=test, divisor=divisor), config.normalise)
+    data = replace(encoded, x=x[: table.num_main_rows], test=test, divisor=divisor)
+    return normalize_data(data, config.normalise, one_hot=_list_unscaled_categories(config, encoded))
+
+
+def _list_unscaled_categories(config: TableOptions, table: EncodedTable) -> list[int]:
+    # Given statistics hold for every column.
+    if config.scale_categories or not isinstance(config.normalise, str):
+        return []
+    return list_one_hot_inputs(table.encodings)
 
 
 def _list_users(table: ParsedTable) -> tuple[str, ...]:
@@ -158,7 +167,8 @@ def _scale_and_cut(config: TableOptions, split: EncodedTable, table: ParsedTable
         require_owned_test_rows(split, owners)
         training_rows = list_training_rows(split)
     if config.normalise is not None:
-        details |= fit_scale(x, training_rows, config.normalise, ids)
+        one_hot = _list_unscaled_categories(config, split)
+        details |= fit_scale(x, training_rows, config.normalise, ids, one_hot, details["divide_by"])
         apply_scale(x, details, owners)
     if config.scale_label:
         how = "client" if config.normalise == "client" else "channel"

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge, Gt, Le, Len, Lt, MinLen
 
 from fedsim.core.config.input_files import InputPath
-from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.config.serialization import ADDED_LATER, UNHASHED
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalization import ChannelStatistics
@@ -70,6 +70,8 @@ class TableOptions(DatasetConfig):
     """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the
     training set. `client` computes them from each client's own training rows. The default leaves
     the features unchanged."""
+    scale_categories: bool = field(default=False, metadata={**ADDED_LATER, UNHASHED: True})
+    """Let `channel` and `client` standardize one-hot columns too. A rare category then gets a very large value."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
 

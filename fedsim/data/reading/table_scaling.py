@@ -61,9 +61,17 @@ def divide_inputs(x: Array, divisor: float, ids: Collection[int]) -> None:
 
 
 def fit_scale(
-    values: Array, training_rows: Sequence[Ints], how: ChannelStatistics | str, ids: Collection[int] = ()
+    values: Array,
+    training_rows: Sequence[Ints],
+    how: ChannelStatistics | str,
+    ids: Collection[int] = (),
+    one_hot: Sequence[int] = (),
+    divisor: float = 1.0,
 ) -> dict[str, Any]:
-    """Return each column's `mean` and `std`, which `how="client"` gives for each client. Those of `ids` are 0 and 1."""
+    """Return each column's `mean` and `std`, which `how="client"` gives for each client.
+
+    The columns in `ids` stay as they are, and those in `one_hot` get back the 1 that was divided by `divisor`.
+    """
     if isinstance(how, ChannelStatistics):
         scaled = [column for column in range(values.shape[1]) if column not in ids]
         statistics = np.empty((2, values.shape[1]))
@@ -72,7 +80,8 @@ def fit_scale(
         statistics = np.stack([compute_channel_statistics(values, rows, 1.0) for rows in training_rows], 1)
     else:
         statistics = np.array(compute_channel_statistics(values, np.concatenate(training_rows), 1.0))
-    statistics[0][..., [*ids]] = 0
+    statistics[0][..., [*ids, *one_hot]] = 0
+    statistics[1][..., [*one_hot]] = 1 / divisor
     statistics[1][..., [*ids]] = 1
     mean, std = statistics.astype(values.dtype).tolist()
     return {"mean": mean, "std": std}

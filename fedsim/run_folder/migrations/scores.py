@@ -27,6 +27,12 @@ def keep_former_readings(scenario: dict[str, Any], stored: StoredRun) -> None:
             data["rename_labels"] = {name: name for name in doubtful} | (data.get("rename_labels") or {})
 
 
+def keep_scaled_categories(scenario: dict[str, Any], stored: StoredRun) -> None:
+    """One-hot columns were standardized like numbers."""
+    if scenario["data"]["dataset"] == "table":
+        scenario["data"]["scale_categories"] = True
+
+
 def keep_scaled_scores(scenario: dict[str, Any], stored: StoredRun) -> None:
     """The metrics of a scaled label were in standard deviations."""
     if scenario["data"]["dataset"] == "table" and scenario["data"].get("scale_label"):

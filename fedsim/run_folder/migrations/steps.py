@@ -53,6 +53,7 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         splits.keep_scores_on_training_examples,
         scores.keep_former_readings,
         scores.keep_former_task,
+        scores.keep_scaled_categories,
         scores.keep_scaled_scores,
         client_files.keep_positions,
         client_files.keep_names_in_groups,
