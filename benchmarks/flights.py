@@ -39,7 +39,9 @@ class Flights:
     def __init__(self, path: Path) -> None:
         self.table = table = pd.read_csv(path, parse_dates=["departure"])
         self.is_training = (table.departure < "2013-11-01").to_numpy()
-        features = pd.concat([pd.get_dummies(table[["origin", "dest"]]), table[["distance", "hour", "winter"]]], axis=1)
+        numbers = table[["distance", "hour", "winter"]]
+        numbers = (numbers - numbers[self.is_training].mean()) / numbers[self.is_training].std()
+        features = pd.concat([pd.get_dummies(table[["origin", "dest"]]), numbers], axis=1)
         self.x = torch.tensor(features.to_numpy(np.float32))
         self.minutes = table.air_time[self.is_training].std()
         air_time = (table.air_time - table.air_time[self.is_training].mean()) / self.minutes
