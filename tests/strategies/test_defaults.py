@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 import fedsim
-from fedsim.core import LocalTrainingConfig
+from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.optimizers.server import Adam
 from fedsim.scenario import dump, from_dict, override, scenario_hash
 from fedsim.strategies import get_catalog
@@ -55,6 +55,16 @@ def test_gossip_gets_the_nearest_preset_that_works(options, sections, expected):
     gossip = {"name": "gossip", **options}
     for rule in (read(gossip, **sections).strategy, read("fedavg", compare=[gossip], **sections).compare[0]):
         assert (rule.correction, rule.topology.kind, rule.rejoin, rule.mean_of) == (*expected, "active")
+
+
+def test_compressed_gossip_needs_its_graph_if_clients_are_absent():
+    absent = TOPK | {"participation": {"kind": "bernoulli", "probabilities": 0.3}}
+    gossip = {"name": "gossip", "consensus_lr": 0.2}
+    with pytest.raises(ScenarioError, match=r"strategy\.topology"):
+        read(gossip, **absent)
+    with pytest.raises(ScenarioError, match=r"strategy\.rejoin.*churn"):
+        read(gossip | {"preset": "churn"}, **absent)
+    assert read(gossip | {"topology": "sampled"}, **absent).strategy.topology.kind == "sampled"
 
 
 def test_gossip_is_the_same_experiment_as_churn():

@@ -11,6 +11,8 @@ from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig, Strategy
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import get_config_options
+from fedsim.participation import Participation
+from fedsim.participation.processes.full import Full
 from fedsim.plugins.users_members import get_function, is_used_by_own_methods, list_users_members
 from fedsim.scenario.checks.features import HUGE_VECTOR_SIZE
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -51,6 +53,19 @@ def fit_to_codec(strategy: Strategy, uplink: Codec) -> Strategy:
 
 
 @register_check("uplink", for_each_strategy=True)
+def check_graph_of_compressed_gossip(
+    strategy: Strategy, uplink: Codec | None, participation: Participation
+) -> ProblemIterator:
+    """Ask for the graph if clients are absent, because one choice hardly learns and the other hardly saves traffic."""
+    if uplink is None or isinstance(participation, Full) or is_loading_saved_scenario():
+        return
+    if fit_to_codec(strategy, uplink) is not strategy:
+        choices = "`sampled` mixes the clients that are present, but resends the messages that they missed"
+        text = f"is required with a codec if clients can be absent; {choices}, and `ring` sends little but mixes slowly"
+        yield ("strategy", "topology"), text
+
+
+@register_check("uplink", for_each_strategy=True)
 def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> ProblemIterator:
     """Reject what the public copies of CHOCO-SGD replace or cannot follow."""
     if not is_gossip(strategy) or uplink is None:
@@ -69,6 +84,8 @@ def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> Problem
     assert is_gossip(fitted)
     for key, remedy in list_mean_changes(fitted):
         text = "does not keep the mean of all models, on which compressed gossip relies"
+        if not fitted.was_key_set_by_user(key):
+            text = f"is set by the preset {fitted.preset}, and {text}"
         yield ("strategy", key), f"{text}; {remedy}, or remove `uplink`"
     # These codecs only round each entry. For the others, no one value learns at every rate of compression.
     is_close = isinstance(uplink, Float16 | Log) or uplink.is_lossless(HUGE_VECTOR_SIZE)
