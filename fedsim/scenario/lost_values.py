@@ -175,6 +175,9 @@ def _follow_entries(scenario: Scenario) -> _Found:
             # A ready-made entry takes no options. And whoever repeats an option in one entry means it for that one.
             if change.fate == "dropped" and (name in READY_MADE or is_set_by_an_entry(change)):
                 change = replace(change, expected=True)
+            # Whoever adds a reference knows that it ignores who is online.
+            if name in READY_MADE and change.path[0] == "participation":
+                change = replace(change, expected=True)
             yield change, f"entry {name!r}"
 
 

@@ -272,3 +272,9 @@ def test_only_the_users_overrides_of_a_quick_card_are_reported():
     short = apply_quick_overrides(from_dict(BASE | {"card": card, "compare": entries}))
     assert find_lost_values(override(short, ["rounds=1"])) == []
     assert [lost.key for lost in find_lost_values(override(short, ["client.lr=0.2"]))] == ["client.lr"]
+
+
+def test_a_reference_ignores_a_varied_participation_without_a_warning():
+    keys = {"participation": {"kind": "bernoulli", "probabilities": 0.5}, "compare": ["fedavg", "local"]}
+    scenario = from_dict(BASE | keys | {"across": {"participation.probabilities": [0.3, 0.6]}})
+    assert not find_lost_values(scenario)

@@ -79,7 +79,7 @@ def _describe_gap(results: Results, references: Mapping[str, str], metric: str) 
     # A share of a gap that may be noise could have any size.
     is_noise = difference.count > 1 and not difference.sign_if_significant
     if is_noise or not gap or (gap > 0) != (declaration.better == "higher"):
-        return f"{ends[1]} is not clearly better than {ends[0]}, so there is no gap for federation to close."
+        return f"{ends[1]} is not clearly better than {ends[0]}, so these seeds show no gap for federation to close."
     shares = [
         (names[label], round(100 * (mean - means[alone]) / gap))
         for label, mean in means.items()

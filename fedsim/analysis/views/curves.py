@@ -213,7 +213,8 @@ class MetricCurvesFigure:
         is_log = any(subplot.log_y_axis_lower_limit for subplot in subplots) and self.config.ylim is None
         y = AxisOptions(self.config.ylabel, self.config.ylim, is_log=is_log)
         averaged = "last evaluation" if self._x_key else ""
-        if (last := Measure(self.runs, metric, self.config.smooth).last) > 1:
+        available = max(one.count_averaged(metric) for by_x in self._results.values() for one in by_x.values())
+        if (last := min(available, Measure(self.runs, metric, self.config.smooth).last)) > 1:
             averaged = f"mean of the last {last} evaluations"
         if is_estimate(self.runs.define(metric)):
             averaged = Measure(self.runs, metric, self.config.smooth).description if self._x_key else AVERAGED

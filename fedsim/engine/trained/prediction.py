@@ -105,7 +105,8 @@ def _load_table_options(
     # The partition may name files or plugins that are gone.
     section = {key: value for key, value in settings.items() if is_table and key != "partition"}
     if reading.get("data.missing") == "impute" and section.get("missing") != "impute":
-        raise ScenarioError("data.missing: the run has learned no values to impute; write `drop`, or fill the cells")
+        remedy = "write `drop`, fill the cells, or train with `impute`"
+        raise ScenarioError(f"data.missing: the run has learned no values to impute; {remedy}")
     options: TableOptions = load_section("data", section | {"dataset": "table", "path": "new"}, ".", [*reading.items()])
     return replace(options, client=FILE_COLUMN) if is_table and record["clients"] and not options.client else options
 
