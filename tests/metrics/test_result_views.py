@@ -116,7 +116,7 @@ def test_a_paper_has_the_same_values_in_its_table_and_its_figures(rounds, last):
     for x in ("round", "rounds"):
         figure = fedsim.figure("fedsim.db", x=x, panels="data.dataset", last=last)
         assert [[line.get_ydata()[-1] for line in axes.lines] for axes in figure.axes] == pytest.approx(means.T)
-        assert f"last {last} evaluations" in figure.get_label()
+        assert f"last {min(rounds, last)} evaluations" in figure.get_label()
         assert figure.axes[0].get_ylim()[0] > figure.axes[1].get_ylim()[1]
     rows = fedsim.table("fedsim.db", metric="test_accuracy,test_loss", format="text").splitlines()[2:5]
     assert [(row.count("*"), row.count("▽")) for row in rows] == [(0, 0), (4, 0), (0, 4)]
