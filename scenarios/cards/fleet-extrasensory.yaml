@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Server momentum or reweighting, if the same people supply the data and the times at which their phones charge?
+# Server momentum, Muon or reweighting, if the same people supply the data and the times at which their phones charge?
 #
 #   fedsim reproduce fleet-extrasensory
 
@@ -35,6 +35,8 @@ compare:
   - {name: FedAvg, strategy: {name: fedavg, server_optimizer: null}}
   - {name: FedAvgM, strategy: {name: fedavgm}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
+  - {name: FedAvg with Muon, strategy: {name: fedavg_muon}}
+  - {name: FedStale-recent with Muon, strategy: {name: fedstale_recent, server_optimizer: {kind: muon}}}
 
 tune: {search: climb, budget: auto, momentum: true, trials: {evaluate.update_variance: false}}
 
@@ -43,7 +45,7 @@ evaluate: {every: 12}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Three strategies on ExtraSensory, with its users' own charging times
+  title: Five strategies on ExtraSensory, with its users' own charging times
   source: {paper: "fedsim's own benchmark, with the data of Vaizman, Ellis and Lanckriet, IEEE Pervasive Computing 2017"}
   files: >-
     the .csv.gz files of ExtraSensory's "features and labels" (extrasensory.ucsd.edu) in data/extrasensory of the
@@ -53,10 +55,11 @@ card:
   ours:
     - "All methods: only 30 of the 60 users take part. Each trains on all its training rows from round 1, and all count equally"
     - "All methods: all seeds replay the same three days, so the intervals say nothing about other days"
-    - "FedAvg: it has no server momentum. The other two tune their own, and may choose none"
+    - "FedAvg: it has no server momentum. The others tune their own, and may choose none"
     - >-
-      All methods: they are tuned and ranked by the macro F1 of their average model over 48 rounds. A pilot ran them on
-      these users, without tuning the momentum
+      All methods: they are tuned and ranked by the macro F1 of their average model over 48 rounds. A pilot ran the first
+      three on these users, without tuning the momentum
+    - "Muon: its two entries were added when the others' results were known, and `shrink` is not tuned"
   seeds: 10
   intervals: simultaneous
   last: 3
@@ -65,5 +68,7 @@ card:
     - {says: FedAvgM beats FedAvg, metric: test_f1_macro, of: FedAvgM, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, metric: test_f1_macro, of: FedStale-recent, above: FedAvg}
     - {says: FedStale-recent beats FedAvgM, metric: test_f1_macro, of: FedStale-recent, above: FedAvgM}
+    - {says: FedAvg with Muon beats FedAvgM, metric: test_f1_macro, of: FedAvg with Muon, above: FedAvgM}
+    - {says: Muon improves FedStale-recent, metric: test_f1_macro, of: FedStale-recent with Muon, above: FedStale-recent}
   hours: {full: 0.2, quick: 0.02}
   quick: {rounds: 12, card.seeds: 2, card.last: 1, tune.budget: 2}

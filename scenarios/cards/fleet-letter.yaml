@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Server momentum or reweighting on a table instead of images? Both real fleets, without and with a tie.
+# Server momentum, Muon or reweighting on a table instead of images? Both real fleets, without and with a tie.
 #
 #   fedsim data get letter
 #   fedsim data get phones
@@ -44,6 +44,8 @@ compare:
   - {name: FedAvg, strategy: {name: fedavg, server_optimizer: null}}
   - {name: FedAvgM, strategy: {name: fedavgm}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
+  - {name: FedAvg with Muon, strategy: {name: fedavg_muon}}
+  - {name: FedStale-recent with Muon, strategy: {name: fedstale_recent, server_optimizer: {kind: muon}}}
 
 tune:
   search: climb
@@ -56,7 +58,7 @@ evaluate: {every: 10, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Three strategies on a table of letters and two real fleets, without and with a tie
+  title: Five strategies on a table of letters and two real fleets, without and with a tie
   source: {paper: "fedsim's own benchmark, with the logs of FLASH (Yang et al., WWW 2021) and of Guha, Daswani and Jain, IPTPS 2006"}
   ours:
     - >-
@@ -68,8 +70,11 @@ card:
     - >-
       FedAvg: it has no server momentum. Every other method with a server tunes its own, and may choose none
     - >-
-      All methods: they are tuned and ranked by their average model over 40 rounds. A pilot ran them on these letters with
-      Skype's peers and both ties, without tuning the momentum
+      All methods: they are tuned and ranked by their average model over 40 rounds. A pilot ran the first three on these letters
+      with Skype's peers and both ties, without tuning the momentum
+    - >-
+      Muon: its two entries were added when the others' results were known, and `shrink` is not tuned. A pilot ran FedAvg
+      with Muon on the phones without a tie, and on Skype with one
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -78,5 +83,7 @@ card:
     - {says: FedAvgM beats FedAvg, of: FedAvgM, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, of: FedStale-recent, above: FedAvg}
     - {says: FedStale-recent beats FedAvgM, of: FedStale-recent, above: FedAvgM}
-  hours: {full: 0.2, quick: 0.02}
+    - {says: FedAvg with Muon beats FedAvgM, of: FedAvg with Muon, above: FedAvgM}
+    - {says: Muon improves FedStale-recent, of: FedStale-recent with Muon, above: FedStale-recent}
+  hours: {full: 0.3, quick: 0.03}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1, tune.budget: 2}
