@@ -441,7 +441,7 @@ def test_card_runs_on_local_data_files(name: str) -> None:
     if name == "privacy-fashion":
         # The budget holds for batches of a tenth of a client's examples, and the stand-ins are smaller.
         options += ["--set", "client.batch_size=6"]
-    if name == "fleet-text":
+    if name in ("fleet-text", "muon-transformer"):
         # The stand-ins have eight short roles.
         options += ["--set", "data={clients: 8, min_characters: 120}", "--set", "participation.select.size=4"]
     assert main(["reproduce", name, "--quick", *options]) == 0
