@@ -29,13 +29,12 @@ from card_reports import (
 from fleets import (
     FLEETS,
     SIMULATED,
-    describe_margins,
-    draw_gains,
     read_settings,
     tabulate_gains,
     tabulate_losses,
     tabulate_methods,
 )
+from gain_figure import describe_margins, draw_gains
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
 from rare_clients import (
     AVERAGED,
