@@ -25,6 +25,7 @@ RESULTS = Path(__file__).parents[1] / "scenarios" / "cards" / "results"
 CARDS = (
     "fleet-phones",
     "fleet-skype",
+    "fleet-augmented",
     "fleet-letter",
     "fleet-extrasensory",
     "real-fleet",
