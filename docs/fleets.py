@@ -13,15 +13,17 @@ from rare_clients import RECENT, Result, format_margin, mark, pair
 
 from fedsim.analysis.results.decisions import Paired
 
-SHIFTS = Path(__file__).parents[1] / "scenarios" / "cards" / "results" / "label-shifts.csv"
-FLEETS = ("fleet-phones", "fleet-skype", "fleet-letter", "fleet-extrasensory")
+RECORDS = Path(__file__).parents[1] / "scenarios" / "cards" / "results"
+FLEETS = ("fleet-phones", "fleet-skype", "fleet-augmented", "fleet-letter", "fleet-extrasensory")
 SIMULATED = "rare-clients"
 CANDIDATES = ("FedAvg", "FedAvgM", RECENT)
 """The methods that run on all fleets."""
+MUON = ("FedAvg with Muon", f"{RECENT} with Muon")
 PANELS = {
     "Images, phones": ("fleet-phones", ""),
     "Images, Skype": ("fleet-skype", ""),
-    "Images, simulated absences": (SIMULATED, ""),
+    "Images, simulated": (SIMULATED, ""),
+    "Augmented images": ("fleet-augmented", ""),
     "Letters, phones": ("fleet-letter", "phones, "),
     "Letters, Skype": ("fleet-letter", "Skype, "),
     "Sensors, phones": ("fleet-extrasensory", ""),
@@ -60,24 +62,27 @@ class Setting:
 
 
 def read_settings(results: Mapping[str, Result]) -> list[Setting]:
-    """Return the settings in the order of the panels. A label shift is the mean over the seeds."""
+    """Return the settings whose baseline has run, in the panels' order. A label shift is the mean over the seeds."""
     shifts = defaultdict(list)
-    with SHIFTS.open(newline="") as file:
+    with (RECORDS / "label-shifts.csv").open(newline="") as file:
         for row in csv.DictReader(file):
             shifts[row["card"], row["setting"]].append(float(row["label_shift"]))
     settings = []
     for panel, (card, start) in PANELS.items():
         comparisons = results[card].get("settings") or {"": results[card]["comparison"]}
         for name, comparison in comparisons.items():
-            if name.startswith(start):
-                missing = results[card]["not_run"]
+            missing = results[card]["not_run"]
+            if name.startswith(start) and f"{comparison['baseline']}, {name}" not in missing:
                 entries = [entry for entry in comparison["strategies"] if f"{entry['label']}, {name}" not in missing]
                 shift = fmean(shifts[card, name])
                 settings.append(Setting(panel, card, name, shift, {**comparison, "strategies": entries}))
     return settings
 
 
-def _format_gain(scores: Paired, label: str) -> str:
+def format_gain(scores: Paired, label: str) -> str:
+    """Format a method's difference to the baseline, with half its interval and its verdict."""
+    if label not in scores.differences:
+        return "–"
     gain = scores.differences[label]
     return f"{gain.mean:+.1f} ± {gain.high - gain.mean:.1f}{mark(scores, label)}"
 
@@ -88,24 +93,24 @@ def tabulate_gains(settings: Sequence[Setting]) -> tuple[list[str], list[list[st
     for setting in settings:
         if setting.card in FLEETS:
             scores = setting.scores
-            gains = [_format_gain(scores, label) for label in CANDIDATES[1:]]
+            gains = [format_gain(scores, label) for label in CANDIDATES[1:]]
             rows.append([setting.title, f"{setting.shift:.2f}", f"{scores.intervals['FedAvg'].mean:.1f}", *gains])
     return ["setting", "label shift", "FedAvg", *(f"gain of {label}" for label in CANDIDATES[1:])], rows
 
 
-def tabulate_losses(settings: Sequence[Setting]) -> tuple[list[str], list[list[str]]]:
-    """Return a header, and each candidate's worst loss in accuracy to the best candidate on a real fleet."""
+def tabulate_losses(settings: Sequence[Setting], labels: Sequence[str]) -> tuple[list[str], list[list[str]]]:
+    """Return a header, and each method's loss in accuracy to the best of them, on the real fleets where all ran."""
     losses: dict[str, dict[str, float]] = defaultdict(dict)
     for setting in settings:
-        if setting.card in FLEETS and setting.metric == "test_accuracy":
-            means = {label: setting.scores.intervals[label].mean for label in CANDIDATES}
+        if setting.card in FLEETS and setting.metric == "test_accuracy" and {*labels} <= {*setting.scores.values}:
+            means = {label: setting.scores.intervals[label].mean for label in labels}
             for label, mean in means.items():
                 losses[label][setting.title] = max(means.values()) - mean
     rows = []
     for label, by_setting in losses.items():
         where = max(by_setting, key=by_setting.__getitem__)
         rows.append([label, f"{by_setting[where]:.1f}", where, f"{fmean(by_setting.values()):.1f}"])
-    return ["points behind the best of the three", "at worst", "where", "on average"], rows
+    return [f"points behind the best, in {len(losses[labels[0]])} settings", "at worst", "where", "on average"], rows
 
 
 def tabulate_methods(settings: Sequence[Setting]) -> tuple[list[str], list[list[str]]]:
@@ -118,8 +123,8 @@ def tabulate_methods(settings: Sequence[Setting]) -> tuple[list[str], list[list[
         for label, score in scores.intervals.items():
             choice = dict(setting.get_choice(label))
             rates = [choice.pop(key, None) for key in ("client.lr", "strategy.server_lr", MOMENTUM)]
-            other = "".join(f" (`{key.removeprefix('strategy.')}: {value:g}`)" for key, value in choice.items())
-            gain = "baseline" if label == "FedAvg" else _format_gain(scores, label)
+            other = "".join(f" (`{key.rpartition('.')[2]}: {value:g}`)" for key, value in choice.items())
+            gain = "baseline" if label == "FedAvg" else format_gain(scores, label)
             cells = ["–" if value is None else f"{value:g}" for value in rates]
             rows.append([setting.title, label + other, f"{score.mean:.1f}", gain, format_margin(scores, label), *cells])
     return ["setting", "method", "score", "gain", "tuning margin", "client rate", "server rate", "momentum"], rows

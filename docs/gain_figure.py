@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from string import ascii_lowercase
 
-from fleets import CANDIDATES, PANELS, SIMULATED, Setting
+import numpy as np
+from fleets import CANDIDATES, MUON, PANELS, SIMULATED, Setting
 from matplotlib import rc_context
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -18,15 +19,18 @@ from fedsim.analysis.render.layout import STYLE
 from fedsim.analysis.render.palette import COLORS, GRID_COLOR, TEXT_COLOR
 
 LEGEND = {
-    "FedAvgM": ("FedAvgM", "o", -0.004),
-    RECENT: (RECENT, "s", 0.004),
-    "FedAU": ("FedAU", "D", -0.012),
-    "FedStale": ("FedStale", "P", 0.012),
-    "FedVARP": ("FedVARP", "X", -0.004),
-    "Gossip with balance": ("Gossip", "*", 0.004),
+    MUON[0]: (MUON[0], "^", COLORS[6], 0.012),
+    MUON[1]: (MUON[1], "v", COLORS[7], 0.024),
+    "FedAvgM": ("FedAvgM", "o", COLORS[0], -0.012),
+    RECENT: (RECENT, "s", COLORS[1], 0),
+    "FedAdam": ("FedAdam", "p", "gray", -0.024),
+    "FedAU": ("FedAU", "D", COLORS[2], -0.024),
+    "FedStale": ("FedStale", "P", COLORS[3], 0.012),
+    "FedVARP": ("FedVARP", "X", COLORS[4], 0),
+    "Gossip with balance": ("Gossip", "*", COLORS[5], 0),
 }
-"""Each label's name and marker, and the offset that keeps its bar clear of the others."""
-SPREAD = {"unequal": -0.018, "daily": 0.018}
+"""Each label's name, marker and color, and the offset that keeps its bar clear of the others."""
+SPREAD = {"unequal": -0.028, "daily": 0.028}
 """Offsets for the simulated patterns that have the shift of `long absences`."""
 
 
@@ -56,21 +60,32 @@ def draw_gains(settings: Sequence[Setting], path: Path) -> None:
     """Draw the gains over FedAvg against the label shift. The file's description holds the values, as JSON."""
     values = []
     with rc_context(STYLE):
-        figure = Figure((9.6, 6), layout="constrained")
-        grid = figure.subplots(2, 3, sharex=True, sharey="row", height_ratios=(3, 2))
+        figure = Figure((10.4, 6), layout="constrained")
+        grid = figure.subplots(2, 4, sharex=True, sharey="row", height_ratios=(3, 2))
         for axes, letter, panel in zip(grid.flat, ascii_lowercase, PANELS, strict=False):
             values += _draw_panel(axes, letter, [setting for setting in settings if setting.panel == panel])
         figure.supxlabel("label shift: how far the classes that training sees are from those of all data", size=11)
         figure.supylabel("gain over FedAvg (percentage points)", size=11)
-        figure.legend(
-            *grid[0, 0].get_legend_handles_labels(), loc="outside upper center", ncols=len(LEGEND), fontsize=11
-        )
+        _draw_legend(grid)
         figure.savefig(path, dpi=130, metadata={"Description": json.dumps(values)})
+
+
+def _draw_legend(grid: np.ndarray) -> None:
+    """Name the methods of all panels, in the place that no panel takes."""
+    handles = {}
+    for axes in grid.flat:
+        for handle, name in zip(*axes.get_legend_handles_labels(), strict=True):
+            handles[name] = handle
+    names = [name for name, *_ in LEGEND.values() if name in handles]
+    grid[-1, -1].set_axis_off()
+    grid[0, -1].tick_params(labelbottom=True)
+    legend = grid[-1, -1].legend([handles[name] for name in names], names, loc="center", fontsize=10, handlelength=1)
+    legend.set_in_layout(False)
 
 
 def _draw_panel(axes: Axes, letter: str, settings: Sequence[Setting]) -> list[dict[str, object]]:
     values: list[dict[str, object]] = []
-    for color, (label, (name, marker, offset)) in zip(COLORS, LEGEND.items(), strict=False):
+    for label, (name, marker, color, offset) in LEGEND.items():
         drawn = [setting for setting in settings if label in _list_drawn(setting)]
         if not drawn:
             continue
@@ -83,6 +98,6 @@ def _draw_panel(axes: Axes, letter: str, settings: Sequence[Setting]) -> list[di
             values.append(point | {"low": gain.low, "gain": gain.mean, "high": gain.high})
     axes.axhline(0, color=TEXT_COLOR, lw=1)
     axes.grid(axis="y", color=GRID_COLOR)
-    unit = "" if settings[0].metric == "test_accuracy" else " (macro F1)"
+    unit = "" if settings[0].metric == "test_accuracy" else " (F1)"
     axes.set_title(f"{letter}. {settings[0].panel}{unit}", size=11)
     return values

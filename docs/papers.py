@@ -27,7 +27,9 @@ from card_reports import (
     format_time,
 )
 from fleets import (
+    CANDIDATES,
     FLEETS,
+    MUON,
     SIMULATED,
     read_settings,
     tabulate_gains,
@@ -36,6 +38,7 @@ from fleets import (
 )
 from gain_figure import describe_margins, draw_gains
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
+from muon_table import tabulate_muon
 from rare_clients import (
     AVERAGED,
     FLEET,
@@ -168,7 +171,9 @@ def build_pages() -> dict[str, str]:
         "published": _format_published(recorded),
         "undertuned": describe_margins(settings),
         "gains": join_cells(*tabulate_gains(settings)),
-        "losses": join_cells(*tabulate_losses(settings)),
+        "losses": join_cells(*tabulate_losses(settings, CANDIDATES)),
+        "muon": join_cells(*tabulate_muon(settings)),
+        "losses with Muon": join_cells(*tabulate_losses(settings, (*CANDIDATES, *MUON))),
         "methods": join_cells(*tabulate_methods(settings)),
         "headline numbers": _count_experiments(recorded),
         "changed": _format_changes(recorded),

@@ -13,6 +13,7 @@ from PIL import Image
 from scipy.stats import ttest_rel
 
 from fedsim.analysis.cards.records import read_records
+from fedsim.study.tuning.searches.careful import Careful
 from fedsim.study.tuning.searches.climb import Climb
 from fedsim.study.tuning.searches.closing import Closing
 from fedsim.study.tuning.searches.space import Axis, Scale, Space
@@ -20,14 +21,24 @@ from fedsim.study.tuning.searches.space import Axis, Scale, Space
 ROOT = Path(__file__).parents[2]
 RECENT = "FedStale-recent"
 CANDIDATES = ("FedAvg", "FedAvgM", RECENT)
+MUON = ("FedAvg with Muon", f"{RECENT} with Muon")
 SENSORS = "fleet-extrasensory"
-FLEETS = {"fleet-phones": 2, "fleet-skype": 2, "fleet-letter": 4, SENSORS: 1}
-"""Each card's number of settings."""
+AUGMENTED = "fleet-augmented"
+FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 1, "fleet-letter": 4, SENSORS: 1}
+"""Each card's number of settings whose baseline has run."""
+FURTHER = {
+    "fleet-phones": ("FedVARP", "FedStale", "FedAU", "Gossip with balance"),
+    "fleet-skype": (),
+    AUGMENTED: ("FedAdam", *MUON),
+    "fleet-letter": MUON,
+    SENSORS: MUON,
+}
 MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
     "strategy.server_lr": Axis((1,)),
     MOMENTUM: Axis((0,), "momentum"),
+    "strategy.server_optimizer.tau": Axis((0.001,), "number", step=10),
     "strategy.beta": Axis((0.5,), "number", high=1),
     "strategy.cutoff": Axis((50,), "integer", low=1),
 }
@@ -35,46 +46,58 @@ AXES = {
 
 @cache
 def read_card(card):
-    """Return the runs by setting and entry, in the order of their seeds."""
+    """Return the runs by setting and entry, in the order of their seeds. A setting counts once FedAvg has run."""
     runs = defaultdict(lambda: defaultdict(list))
     for run in sorted(read_records(ROOT / f"scenarios/cards/results/{card}.jsonl").values(), key=lambda run: run.seed):
         runs[run.setting][run.entry].append(run)
-    return runs
+    return {setting: entries for setting, entries in runs.items() if list_scores(entries.get("FedAvg", ()))}
+
+
+def read_curve(run):
+    """Return the rounds and values of the tuned metric. Only ExtraSensory has a macro F1."""
+    return run.curves.get("test_f1_macro") or run.curves["test_accuracy"]
+
+
+def read_late(run):
+    if run.exit_code:
+        return [np.nan]
+    last = 3 if "test_f1_macro" in run.curves else 5
+    return read_curve(run)[1][-last:]
 
 
 def score(run):
-    """Return the tuned metric in percent. Only ExtraSensory has a macro F1."""
-    if run.exit_code:
-        return np.nan
-    metric, last = ("test_f1_macro", 3) if "test_f1_macro" in run.curves else ("test_accuracy", 5)
-    return 100 * np.mean(run.curves[metric][1][-last:])
+    return 100 * np.mean(read_late(run))
 
 
 def list_scores(runs):
     return [score(run) for run in runs if run.trial is None]
 
 
-def compute_gain(card, setting, label):
-    """Return the interval of a gain over FedAvg, with Bonferroni's correction for all of the card's methods."""
+def compute_gain(card, setting, label, baseline="FedAvg"):
+    """Return the interval of a gain, with Bonferroni's correction for all of the card's methods."""
     entries = read_card(card)[setting]
     methods = max(map(len, read_card(card).values()))
-    test = ttest_rel(list_scores(entries[label]), list_scores(entries["FedAvg"]))
+    test = ttest_rel(list_scores(entries[label]), list_scores(entries[baseline]))
     return test.confidence_interval(1 - 0.05 / (methods - 1))
 
 
 def compute_margin(card, setting, label):
     trials = [run for run in read_card(card)[setting][label] if run.trial is not None]
     keys = [key for key in AXES if key in trials[0].trial]
+    climb = Careful() if card == AUGMENTED else Climb()
+    search = Closing(climb=climb) if card in FLEETS else climb
+    scale = Scale(untrained=read_curve(trials[0])[1][0], perfect=1)
     scores = defaultdict(list)
     for run in trials:
-        scores[tuple(run.trial[key] for key in keys)].append(score(run) / 100)
+        scores[tuple(run.trial[key] for key in keys)].append(search.score(read_late(run), scale))
     # The test of the shipped results checks that the recorded trials lead to this choice.
     saved = read_saved(card)
     tried = (saved["settings"][setting] if setting else saved["comparison"])["tuning"]["tried"]
     (choice,) = (trial["values"] for trial in tried if trial["picked"] and trial["label"] == label)
-    axes = AXES | ({MOMENTUM: Axis((0.9,), "momentum")} if label == "FedAvgM" else {})
-    search, space = Closing() if card in FLEETS else Climb(), Space([axes[key] for key in keys])
-    return 100 * search.measure_margin(space, scores, tuple(choice[key] for key in keys), Scale(perfect=1))
+    start = ({"FedAvgM": 0.9} | dict.fromkeys(MUON, 0.8)).get(label, 0)
+    axes = AXES | {MOMENTUM: Axis((start,), "momentum")}
+    space = Space([axes[key] for key in keys])
+    return 100 * search.measure_margin(space, scores, tuple(choice[key] for key in keys), scale)
 
 
 @cache
@@ -82,12 +105,12 @@ def read_saved(card):
     return json.loads((ROOT / f"docs/cards/{card}.json").read_text())
 
 
-def derive_mark(card, setting, label):
-    if label == "FedAvg":
+def derive_mark(card, setting, label, baseline="FedAvg"):
+    if label == baseline:
         return ""
-    low, high = compute_gain(card, setting, label)
+    low, high = compute_gain(card, setting, label, baseline)
     if low > 0:
-        return "▲" if low > compute_margin(card, setting, "FedAvg") else "△"
+        return "▲" if low > compute_margin(card, setting, baseline) else "△"
     if high < 0:
         return "▼" if -high > compute_margin(card, setting, label) else "▽"
     return ""
@@ -125,12 +148,12 @@ def test_each_row_of_the_phones_has_the_mean_verdict_and_margin_of_the_records()
 
 @pytest.mark.parametrize(("card", "settings"), FLEETS.items())
 def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
-    others = ("FedVARP", "FedStale", "FedAU", "Gossip with balance") if card == "fleet-phones" else ()
+    first = 61 if card == AUGMENTED else 31
     assert len(read_card(card)) == settings
     for entries in read_card(card).values():
-        assert entries.keys() == {*CANDIDATES, *others}
+        assert entries.keys() == {*CANDIDATES, *FURTHER[card]}
         for runs in entries.values():
-            assert [run.seed for run in runs if run.trial is None] == [*range(31, 41)]
+            assert [run.seed for run in runs if run.trial is None] == [*range(first, first + 10)]
 
 
 def test_the_figure_has_the_gains_and_shifts_of_the_records():
@@ -178,7 +201,7 @@ def test_each_row_of_the_fleets_has_the_score_verdict_and_margin_of_the_records(
 def test_the_caption_names_the_undertuned_methods_of_the_figure():
     drawn = {(card, setting, label) for card, setting, method in read_figure() for label in ("FedAvg", method)}
     undertuned = {label.removesuffix(" with balance") for *where, label in drawn if compute_margin(*where, label) > 1.5}
-    assert {*re.findall(r"Fed[\w-]+|Gossip", read_block("README.md", "undertuned"))} == undertuned
+    assert {*re.findall(r"Fed[\w-]+(?: with Muon)?|Gossip", read_block("README.md", "undertuned"))} == undertuned
 
 
 def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings():
@@ -188,12 +211,48 @@ def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings
     assert min(compute_gain(*where, RECENT).low for where in settings) > -1
 
 
-def test_the_recommended_start_has_the_smallest_worst_loss_in_accuracy_on_the_fleets():
+def read_accuracies():
+    """Return each method's mean accuracy in each setting of a fleet, and NaN where it has not run."""
     settings = [entries for card in FLEETS if card != SENSORS for entries in read_card(card).values()]
-    means = pd.DataFrame({label: np.mean(list_scores(entries[label])) for label in CANDIDATES} for entries in settings)
-    worst = means.rsub(means.max(axis=1), axis=0).max()
-    _, rows = read_table("docs/explanation/rare-clients.md", "losses")
-    assert {label: loss for label, loss, *_ in rows} == worst.map("{:.1f}".format).to_dict()
+    return pd.DataFrame({label: np.mean(list_scores(runs)) for label, runs in entries.items()} for entries in settings)
+
+
+def compute_worst_losses(means):
+    return means.rsub(means.max(axis=1), axis=0).max()
+
+
+@pytest.mark.parametrize(("block", "labels"), [("losses", CANDIDATES), ("losses with Muon", (*CANDIDATES, *MUON))])
+def test_the_worst_losses_are_those_of_the_records(block, labels):
+    means = read_accuracies()[[*labels]].dropna()
+    header, rows = read_table("docs/explanation/rare-clients.md", block)
+    assert f" {len(means)} " in header[0]
+    assert {label: loss for label, loss, *_ in rows} == compute_worst_losses(means).map("{:.1f}".format).to_dict()
+
+
+def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
+    def describe_gain(card, setting, label):
+        if label not in read_card(card)[setting]:
+            return "–"
+        low, high = compute_gain(card, setting, label, "FedAvgM")
+        return f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}{derive_mark(card, setting, label, 'FedAvgM')}"
+
+    def find_round(runs, target):
+        curves = pd.DataFrame(dict(zip(*read_curve(run), strict=True)) for run in runs if run.trial is None)
+        return next((f"{round:,}" for round, mean in curves.mean().items() if 100 * mean >= target), "never")
+
+    expected = []
+    for card in (card for card in FLEETS if MUON[0] in FURTHER[card]):
+        for setting, entries in read_card(card).items():
+            final = np.mean(list_scores(entries["FedAvgM"]))
+            gains = [describe_gain(card, setting, label) for label in ("FedAdam", *MUON)]
+            rounds = [find_round(entries[label], final) for label in (MUON[0], "FedAvgM")]
+            expected.append([f"{final:.1f}", *gains, " / ".join(rounds)])
+    _, rows = read_table("docs/explanation/rare-clients.md", "muon")
+    assert sorted(row[1:] for row in rows) == sorted(expected)
+
+
+def test_the_recommended_start_has_the_smallest_worst_loss_among_the_methods_that_ran_on_all_fleets():
+    worst = compute_worst_losses(read_accuracies().dropna(subset=[*CANDIDATES]).dropna(axis=1))
     name = worst.idxmin().lower().replace("-", "_")
     for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
         assert re.findall(r"\*\*Start with `(\w+)`", (ROOT / page).read_text("utf-8")) == [name]

@@ -67,6 +67,8 @@ participation:              # client availability and sampling; independent of t
 # strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {momentum: 0.75}}
 # At the same rate, FedAvgM is often as good, unless rare clients hold other classes than frequent ones:
 # strategy: {name: fedavgm, server_lr: 2, server_optimizer: {momentum: 0.8}}
+# Then try Muon in place of momentum, at the same rates. It gained most on augmented images:
+# strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {kind: muon}}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
   normalise: participants   # or population, or inverse_probability (unbiased)
@@ -90,7 +92,7 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # on_client_error: drop                       # treat a failing client as crashed; default: fail
 
 # For `fedsim compare`, in place of `strategy`. The first entry is plain FedAvg, which gets no momentum.
-# compare: [{name: fedavg, server_optimizer: null}, fedavgm, fedstale_recent]
+# compare: [{name: fedavg, server_optimizer: null}, fedavgm, fedstale_recent, fedavg_muon]
 # seeds: 10
 # tune: {budget: auto, momentum: true}        # each entry first searches for its learning rates and server momentum
 
