@@ -251,6 +251,13 @@ def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
     assert sorted(row[1:] for row in rows) == sorted(expected)
 
 
+def test_the_readme_quotes_the_recorded_accuracies_of_muon_and_its_rivals():
+    paragraph = (ROOT / "README.md").read_text("utf-8").partition("**Then try")[2].partition("\n\n")[0]
+    entries = read_card(AUGMENTED)["phones, tie 0"]
+    means = [f"{np.mean(list_scores(entries[label])):.1f}" for label in (MUON[0], "FedAvgM", "FedAdam")]
+    assert re.findall(r"([\d.]+)%", paragraph) == means
+
+
 def test_the_recommended_start_has_the_smallest_worst_loss_among_the_methods_that_ran_on_all_fleets():
     worst = compute_worst_losses(read_accuracies().dropna(subset=[*CANDIDATES]).dropna(axis=1))
     name = worst.idxmin().lower().replace("-", "_")
