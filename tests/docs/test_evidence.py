@@ -24,8 +24,8 @@ CANDIDATES = ("FedAvg", "FedAvgM", RECENT)
 MUON = ("FedAvg with Muon", f"{RECENT} with Muon")
 SENSORS = "fleet-extrasensory"
 AUGMENTED = "fleet-augmented"
-FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 1, "fleet-letter": 4, SENSORS: 1}
-"""Each card's number of settings whose baseline has run."""
+FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 2, "fleet-letter": 4, SENSORS: 1}
+"""Each card's number of settings."""
 FURTHER = {
     "fleet-phones": ("FedVARP", "FedStale", "FedAU", "Gossip with balance"),
     "fleet-skype": (),
@@ -33,6 +33,7 @@ FURTHER = {
     "fleet-letter": MUON,
     SENSORS: MUON,
 }
+NOT_RUN = {(AUGMENTED, "Skype, tie 1"): {"FedAdam", RECENT, MUON[1]}}
 MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
@@ -46,11 +47,13 @@ AXES = {
 
 @cache
 def read_card(card):
-    """Return the runs by setting and entry, in the order of their seeds. A setting counts once FedAvg has run."""
+    """Return the runs by setting and entry, in the order of their seeds."""
     runs = defaultdict(lambda: defaultdict(list))
     for run in sorted(read_records(ROOT / f"scenarios/cards/results/{card}.jsonl").values(), key=lambda run: run.seed):
-        runs[run.setting][run.entry].append(run)
-    return {setting: entries for setting, entries in runs.items() if list_scores(entries.get("FedAvg", ()))}
+        # An entry's search may have begun.
+        if run.entry not in NOT_RUN.get((card, run.setting), ()):
+            runs[run.setting][run.entry].append(run)
+    return runs
 
 
 def read_curve(run):
@@ -150,8 +153,10 @@ def test_each_row_of_the_phones_has_the_mean_verdict_and_margin_of_the_records()
 def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
     first = 61 if card == AUGMENTED else 31
     assert len(read_card(card)) == settings
-    for entries in read_card(card).values():
-        assert entries.keys() == {*CANDIDATES, *FURTHER[card]}
+    for setting, entries in read_card(card).items():
+        missing = NOT_RUN.get((card, setting), set())
+        assert entries.keys() == {*CANDIDATES, *FURTHER[card]} - missing
+        assert {f"{label}, {setting}" for label in missing} <= {*read_saved(card)["not_run"]}
         for runs in entries.values():
             assert [run.seed for run in runs if run.trial is None] == [*range(first, first + 10)]
 
@@ -258,7 +263,7 @@ def test_the_readme_quotes_the_recorded_accuracies_of_muon_and_its_rivals():
     assert re.findall(r"([\d.]+)%", paragraph) == means
 
 
-def test_the_recommended_start_has_the_smallest_worst_loss_among_the_methods_that_ran_on_all_fleets():
+def test_the_recommended_start_has_the_smallest_worst_loss_among_the_methods_that_share_its_settings():
     worst = compute_worst_losses(read_accuracies().dropna(subset=[*CANDIDATES]).dropna(axis=1))
     name = worst.idxmin().lower().replace("-", "_")
     for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
