@@ -33,7 +33,7 @@ FURTHER = {
     "fleet-letter": MUON,
     SENSORS: MUON,
 }
-NOT_RUN = {(AUGMENTED, "Skype, tie 1"): {"FedAdam", RECENT, MUON[1]}}
+NOT_RUN = {(AUGMENTED, "Skype, tie 1"): {RECENT, MUON[1]}}
 MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
