@@ -10,6 +10,7 @@ participation:  # A client's labels decide how often it is available.
 compare:
   - {name: fedavg, weights: uniform}
   - fedavgm
+  - fedavg_muon
   - fedvarp
   - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau

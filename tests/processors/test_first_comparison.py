@@ -16,13 +16,14 @@ SCENARIO = ROOT / "scenarios" / "first-comparison.yaml"
 @pytest.mark.timeout(1800)
 def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
     study = fedsim.compare(SCENARIO, out=tmp_path / "study")
-    assert study.table.test_accuracy_seeds.tolist() == [10] * 7
+    assert study.table.test_accuracy_seeds.tolist() == [10] * 8
     (table,) = read_code_blocks(ROOT / "README.md", "text")
-    rows = [re.split(r"  +", row.strip()) for row in table.splitlines()[2:9]]
+    rows = [re.split(r"  +", row.strip()) for row in table.splitlines()[2:10]]
     # Another processor may classify a few test examples differently.
     assert study.table.test_accuracy.tolist() == pytest.approx([float(row[1]) for row in rows], abs=0.002)
     assert [*study.tuning.margins.values()] == pytest.approx([float(row[-1]) for row in rows], abs=0.002)
 
     variances = pd.read_csv(study.folder / "comparison.csv").sampling_variance_second_half
-    assert (variances[[2, 4]] / variances[0]).tolist() == pytest.approx([1 / 3, 3], rel=0.1)
-    assert "is worse than FedAvg. No other method is clearly better" in " ".join(str(study).split())
+    assert (variances[[3, 5]] / variances[0]).tolist() == pytest.approx([1 / 3, 3], rel=0.1)
+    verdict = r"FedAvg with Muon \S+ is better than FedAvg, and Gossip \S+ is worse than FedAvg. No other method is"
+    assert re.search(verdict, " ".join(str(study).split()))
