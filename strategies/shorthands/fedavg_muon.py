@@ -37,3 +37,8 @@ class FedAvgMuon(FedOpt):
     name: Literal["fedavg_muon"] = "fedavg_muon"
     server_optimizer: ServerOptimizer | None = DEFAULT
     """Options of the `muon` server optimizer."""
+
+    @staticmethod
+    def suggest_usage(name: str) -> str | None:
+        """Return a hint for the optimizer's name, whose closest match is the unrelated `moon`."""
+        return "did you mean 'fedavg_muon'?" if name.lower() == "muon" else None

@@ -8,7 +8,7 @@ from threadpoolctl import threadpool_limits
 
 import fedsim
 import fedsim.flower
-from fedsim.core import Layout
+from fedsim.core import Layout, ScenarioError
 from fedsim.optimizers.server import ServerStepInfo
 from fedsim.optimizers.server.muon import Muon, orthogonalize
 from fedsim.scenario import from_dict
@@ -173,3 +173,16 @@ def test_the_plan_counts_the_momentum_and_times_the_step(monkeypatch):
     muon = estimate_run_resources(from_dict(scenario), probe_rounds=3)
     assert muon.get_required_bytes("ram") - plain.get_required_bytes("ram") == 8 * muon.num_parameters
     assert len(calls) == muon.timings.rounds == 3
+
+
+@pytest.mark.parametrize(
+    ("mistake", "named"),
+    [
+        ({"strategy": "Muon"}, "mean 'fedavg_muon'"),
+        ({"client": {"optimizer": "muon"}}, "strategy.server_optimizer"),
+        ({"strategy": {"name": "fedavg_muon", "server_optimizer": {"shrink": 1}}}, "strategy.server_optimizer.shrink"),
+    ],
+)
+def test_the_error_for_a_likely_mistake_names_the_right_key(mistake, named):
+    with pytest.raises(ScenarioError, match=named):
+        from_dict(SCENARIO | mistake)

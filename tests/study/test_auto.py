@@ -81,6 +81,13 @@ def test_momentum_is_tuned_for_every_entry_that_leaves_it_open():
         assert sum(key == MOMENTUM for _, key in grid.skip_reasons) == len(kept)
 
 
+def test_a_skipped_momentum_names_the_section_that_the_entry_sets():
+    (reason,) = plan(
+        {"momentum": True}, [{"name": "fedavg", "server_optimizer": None}, "fedavgm"]
+    ).skip_reasons.values()
+    assert "strategy.server_optimizer " in reason
+
+
 def test_the_momentum_of_muon_is_tuned_unless_the_entry_sets_it():
     muon = {"kind": "muon", "shrink": 0.1}
     free = [{"name": "fedavg_muon"}, {"name": "fedstale_recent", "server_optimizer": muon}]

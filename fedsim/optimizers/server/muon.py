@@ -57,8 +57,9 @@ class Muon(UpdateTransform):
     kind: Literal["muon"] = "muon"
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.8
     """The momentum coefficient."""
-    shrink: Annotated[float, Ge(0)] = 0.15
-    """A weight decay: each matrix also moves toward zero, by this fraction of the length of its step."""
+    shrink: Annotated[float, Ge(0), Lt(1)] = 0.15
+    """A weight decay: each matrix also moves toward zero, by this fraction of the length of its step. At 1, it
+    could never grow."""
 
     def init(self, params: Parameters) -> Moments:
         return Moments(np.zeros(len(params)), np.zeros(0))

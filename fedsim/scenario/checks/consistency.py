@@ -21,6 +21,7 @@ from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_age import read_max_update_age
 from fedsim.data.client_naming import predict_client_names
 from fedsim.data.traits import DataConfig
+from fedsim.optimizers import server as server_optimizers
 from fedsim.participation import Participation
 from fedsim.participation.devices import Devices
 from fedsim.participation.membership import GroupMembers
@@ -221,6 +222,8 @@ def _find_client_optimizer_errors(client: LocalTrainingConfig) -> tuple[tuple[st
     defaults = get_config_field_defaults(LocalTrainingConfig)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
+        if client.optimizer in server_optimizers.get_catalog():
+            hint += f", or set it on the server with `strategy.server_optimizer: {{kind: {client.optimizer}}}`"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
     own_options = optimizers.list_optimizer_options(known[client.optimizer])
     problems = []

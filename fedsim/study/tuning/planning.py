@@ -362,8 +362,10 @@ def _choose_grids(
                 skip_reasons[label, key] = reason
             elif not is_momentum and _config_lacks_key(scenario, key):
                 skip_reasons[label, key] = "it has no such option"
-            elif any(_are_scenario_keys_equal_or_nested(key, explicit) for explicit in explicit_keys[label]):
-                skip_reasons[label, key] = "the entry sets it explicitly"
+            elif written := [one for one in explicit_keys[label] if _are_scenario_keys_equal_or_nested(key, one)]:
+                section = min(written, key=len)
+                what = section if key.startswith(f"{section}.") else "it"
+                skip_reasons[label, key] = f"the entry sets {what} explicitly"
             elif replace_key_aliases(key) in map(replace_key_aliases, setting_keys):
                 skip_reasons[label, key] = FIXED_BY_SETTING
             elif values:
