@@ -9,7 +9,7 @@ from pathlib import Path
 from string import ascii_lowercase
 
 import numpy as np
-from fleets import CANDIDATES, MUON, PANELS, SIMULATED, Setting
+from fleets import MOMENTUM_METHODS, MUON, SIMULATED, Setting
 from matplotlib import rc_context
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -34,24 +34,35 @@ SPREAD = {"unequal": -0.028, "daily": 0.028}
 """Offsets for the simulated patterns that have the shift of `long absences`."""
 
 
+def _assign_panels(settings: Sequence[Setting]) -> dict[str, list[Setting]]:
+    """Return each panel's letter and settings. Without FedAvg, a task has no panel."""
+    tasks = defaultdict(list)
+    for setting in settings:
+        if setting.has_fedavg:
+            tasks[setting.task].append(setting)
+    return dict(zip(ascii_lowercase, tasks.values(), strict=False))
+
+
 def _list_drawn(setting: Setting) -> list[str]:
     """Return the methods in the figure. Three simulated patterns have the same shift, so only two methods fit."""
-    labels = CANDIDATES if setting.card == SIMULATED else LEGEND
+    labels = MOMENTUM_METHODS if setting.card == SIMULATED else LEGEND
     return [label for label in labels if label in setting.scores.differences]
 
 
 def describe_margins(settings: Sequence[Setting]) -> str:
     """Return the caption's sentence on the figure's undertuned methods."""
-    panels: dict[str, dict[str, None]] = defaultdict(dict)  # By method, in the figure's order.
-    for setting in settings:
-        for label in ("FedAvg", *_list_drawn(setting)):
-            if setting.scores.margins[label] > UNDERTUNED:
-                panels[LEGEND.get(label, (label,))[0]][setting.panel] = None
-    letters = dict(zip(PANELS, ascii_lowercase, strict=False))
-    listed = ", ".join(f"{name} ({', '.join(letters[panel] for panel in found)})" for name, found in panels.items())
+    panels = _assign_panels(settings)
+    undertuned: dict[str, set[str]] = defaultdict(set)
+    for letter, panel in panels.items():
+        for setting in panel:
+            for label in ("FedAvg", *_list_drawn(setting)):
+                if setting.scores.margins[label] > UNDERTUNED:
+                    undertuned[LEGEND.get(label, (label,))[0]].add(letter)
+    listed = ", ".join(f"{name} ({', '.join(sorted(letters))})" for name, letters in undertuned.items())
+    (simulated,) = (letter for letter, panel in panels.items() if panel[0].card == SIMULATED)
     return (
         "*Bars are 95% intervals over ten seeds. Overlapping points are moved sideways, and the rows' scales differ. "
-        f"Panel {letters[next(one.panel for one in settings if one.card == SIMULATED)]} omits further methods. "
+        f"Panel {simulated} omits further methods. "
         f"More tuning might add over {UNDERTUNED} points in these panels: {listed}.*"
     )
 
@@ -62,8 +73,8 @@ def draw_gains(settings: Sequence[Setting], path: Path) -> None:
     with rc_context(STYLE):
         figure = Figure((10.4, 6), layout="constrained")
         grid = figure.subplots(2, 4, sharex=True, sharey="row", height_ratios=(3, 2))
-        for axes, letter, panel in zip(grid.flat, ascii_lowercase, PANELS, strict=False):
-            values += _draw_panel(axes, letter, [setting for setting in settings if setting.panel == panel])
+        for axes, (letter, panel) in zip(grid.flat, _assign_panels(settings).items(), strict=False):
+            values += _draw_panel(axes, letter, panel)
         figure.supxlabel("label shift: how far the classes that training sees are from those of all data", size=11)
         figure.supylabel("gain over FedAvg (percentage points)", size=11)
         _draw_legend(grid)
@@ -99,5 +110,5 @@ def _draw_panel(axes: Axes, letter: str, settings: Sequence[Setting]) -> list[di
     axes.axhline(0, color=TEXT_COLOR, lw=1)
     axes.grid(axis="y", color=GRID_COLOR)
     unit = "" if settings[0].metric == "test_accuracy" else " (F1)"
-    axes.set_title(f"{letter}. {settings[0].panel}{unit}", size=11)
+    axes.set_title(f"{letter}. {settings[0].task}{unit}", size=11)
     return values

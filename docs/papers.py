@@ -26,16 +26,7 @@ from card_reports import (
     format_saved_table,
     format_time,
 )
-from fleets import (
-    CANDIDATES,
-    FLEETS,
-    MUON,
-    SIMULATED,
-    read_settings,
-    tabulate_gains,
-    tabulate_losses,
-    tabulate_methods,
-)
+from fleets import FLEETS, SIMULATED, read_settings, tabulate_gains, tabulate_losses, tabulate_methods
 from gain_figure import describe_margins, draw_gains
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
 from muon_table import tabulate_muon
@@ -171,9 +162,8 @@ def build_pages() -> dict[str, str]:
         "published": _format_published(recorded),
         "undertuned": describe_margins(settings),
         "gains": join_cells(*tabulate_gains(settings)),
-        "losses": join_cells(*tabulate_losses(settings, CANDIDATES)),
+        "losses": join_cells(*tabulate_losses(settings)),
         "muon": join_cells(*tabulate_muon(settings)),
-        "losses with Muon": join_cells(*tabulate_losses(settings, (*CANDIDATES, *MUON))),
         "methods": join_cells(*tabulate_methods(settings)),
         "headline numbers": _count_experiments(recorded),
         "changed": _format_changes(recorded),

@@ -26,17 +26,16 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
     assert main(["validate", "my-study.yaml"]) == 0
 
 
-@pytest.mark.parametrize(("index", "kind", "momentum"), [(0, "momentum", 0.75), (1, "muon", 0.8)])
-def test_the_template_shows_the_start_that_the_manual_recommends(index, kind, momentum):
+@pytest.mark.parametrize("index", [0, 1])
+def test_the_template_shows_the_start_that_the_manual_recommends(index):
     guide = (Path(__file__).parents[2] / "docs/explanation/choosing-a-strategy.md").read_text()
-    line = [line.partition("  #")[0] for line in guide.splitlines() if line.startswith("strategy:")][index]
+    line = [line for line in guide.splitlines() if line.startswith("strategy:")][index]
     main(["new", "x"])
     text = re.sub(r"^strategy:\n(  .*\n)+", "", Path("x.yaml").read_text(), flags=re.MULTILINE)
-    text = re.sub(rf"^# ({re.escape(line)}|compare:|tune:)", r"\1", text, flags=re.MULTILINE)
+    text = re.sub(rf"^# ({re.escape(line)}|compare:|  - |tune:)", r"\1", text, flags=re.MULTILINE)
     Path("x.yaml").write_text(text)
     scenario = load("x.yaml")
-    optimizer = scenario.strategy.server_optimizer
-    assert (scenario.strategy.name, optimizer.kind, optimizer.momentum) == ("fedstale_recent", kind, momentum)
+    assert (scenario.strategy.server_optimizer.kind, scenario.strategy.server_lr) == ("muon", 2)
     assert (len(scenario.compare), scenario.tune.budget, scenario.tune.momentum) == (4, "auto", True)
 
 

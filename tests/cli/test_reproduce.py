@@ -269,6 +269,7 @@ LARGE_RESULTS = (
     "fleet-letter",
     "fleet-extrasensory",
     "fleet-augmented",
+    "fleet-text",
 )
 
 

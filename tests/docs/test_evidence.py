@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import yaml
 from PIL import Image
 from scipy.stats import ttest_rel
 
@@ -20,20 +21,22 @@ from fedsim.study.tuning.searches.space import Axis, Scale, Space
 
 ROOT = Path(__file__).parents[2]
 RECENT = "FedStale-recent"
-CANDIDATES = ("FedAvg", "FedAvgM", RECENT)
+MOMENTUM_METHODS = ("FedAvgM", RECENT)
 MUON = ("FedAvg with Muon", f"{RECENT} with Muon")
 SENSORS = "fleet-extrasensory"
 AUGMENTED = "fleet-augmented"
-FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 2, "fleet-letter": 4, SENSORS: 1}
+TEXT = "fleet-text"
+FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 2, "fleet-letter": 4, SENSORS: 1, TEXT: 1}
 """Each card's number of settings."""
+DRAWN = [card for card in FLEETS if card != TEXT]
 FURTHER = {
-    "fleet-phones": ("FedVARP", "FedStale", "FedAU", "Gossip with balance"),
-    "fleet-skype": (),
-    AUGMENTED: ("FedAdam", *MUON),
-    "fleet-letter": MUON,
-    SENSORS: MUON,
+    "fleet-phones": ("FedAvg", "FedVARP", "FedStale", "FedAU", "Gossip with balance"),
+    "fleet-skype": ("FedAvg",),
+    AUGMENTED: ("FedAvg", "FedAdam", *MUON),
+    "fleet-letter": ("FedAvg", *MUON),
+    SENSORS: ("FedAvg", *MUON),
+    TEXT: ("FedAdam", *MUON),
 }
-NOT_RUN = {(AUGMENTED, "Skype, tie 1"): {RECENT, MUON[1]}}
 MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
@@ -50,9 +53,7 @@ def read_card(card):
     """Return the runs by setting and entry, in the order of their seeds."""
     runs = defaultdict(lambda: defaultdict(list))
     for run in sorted(read_records(ROOT / f"scenarios/cards/results/{card}.jsonl").values(), key=lambda run: run.seed):
-        # An entry's search may have begun.
-        if run.entry not in NOT_RUN.get((card, run.setting), ()):
-            runs[run.setting][run.entry].append(run)
+        runs[run.setting][run.entry].append(run)
     return runs
 
 
@@ -87,7 +88,7 @@ def compute_gain(card, setting, label, baseline="FedAvg"):
 def compute_margin(card, setting, label):
     trials = [run for run in read_card(card)[setting][label] if run.trial is not None]
     keys = [key for key in AXES if key in trials[0].trial]
-    climb = Careful() if card == AUGMENTED else Climb()
+    climb = Careful() if card in (AUGMENTED, TEXT) else Climb()
     search = Closing(climb=climb) if card in FLEETS else climb
     scale = Scale(untrained=read_curve(trials[0])[1][0], perfect=1)
     scores = defaultdict(list)
@@ -151,12 +152,11 @@ def test_each_row_of_the_phones_has_the_mean_verdict_and_margin_of_the_records()
 
 @pytest.mark.parametrize(("card", "settings"), FLEETS.items())
 def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
-    first = 61 if card == AUGMENTED else 31
+    first = 61 if card in (AUGMENTED, TEXT) else 31
     assert len(read_card(card)) == settings
-    for setting, entries in read_card(card).items():
-        missing = NOT_RUN.get((card, setting), set())
-        assert entries.keys() == {*CANDIDATES, *FURTHER[card]} - missing
-        assert {f"{label}, {setting}" for label in missing} <= {*read_saved(card)["not_run"]}
+    assert not read_saved(card)["not_run"]
+    for entries in read_card(card).values():
+        assert entries.keys() == {*MOMENTUM_METHODS, *FURTHER[card]}
         for runs in entries.values():
             assert [run.seed for run in runs if run.trial is None] == [*range(first, first + 10)]
 
@@ -164,9 +164,9 @@ def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
 def test_the_figure_has_the_gains_and_shifts_of_the_records():
     shifts = read_shifts().groupby(["card", "setting"]).mean()
     expected = {}
-    for card in (*FLEETS, "rare-clients"):
+    for card in (*DRAWN, "rare-clients"):
         for setting, entries in read_card(card).items():
-            for label in entries.keys() - {"FedAvg"} if card in FLEETS else CANDIDATES[1:]:
+            for label in entries.keys() - {"FedAvg"} if card in FLEETS else MOMENTUM_METHODS:
                 low, high = compute_gain(card, setting, label)
                 expected[card, setting, label] = pytest.approx([shifts[card, setting], low, (low + high) / 2, high])
     drawn = {key: [point[name] for name in ("shift", "low", "gain", "high")] for key, point in read_figure().items()}
@@ -175,7 +175,7 @@ def test_the_figure_has_the_gains_and_shifts_of_the_records():
 
 def test_each_run_of_fedavg_has_its_label_shift_beside_the_records():
     shifts = read_shifts()
-    for card in (*FLEETS, "rare-clients"):
+    for card in (*DRAWN, "rare-clients"):
         runs = [run for entries in read_card(card).values() for run in entries["FedAvg"] if run.trial is None]
         assert sorted(shifts[card].index) == sorted((run.setting, run.seed) for run in runs)
         # The records of `rare-clients` have no shift of their own.
@@ -193,7 +193,7 @@ def test_each_row_of_the_fleets_has_the_score_verdict_and_margin_of_the_records(
         (
             label,
             f"{np.mean(list_scores(runs)):.1f}",
-            derive_mark(card, setting, label),
+            derive_mark(card, setting, label, "FedAvgM" if card == TEXT else "FedAvg"),
             f"{compute_margin(card, setting, label):.1f}",
         )
         for card in FLEETS
@@ -216,22 +216,20 @@ def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings
     assert min(compute_gain(*where, RECENT).low for where in settings) > -1
 
 
-def read_accuracies():
-    """Return each method's mean accuracy in each setting of a fleet, and NaN where it has not run."""
+def compute_losses():
+    """Return each candidate's loss in accuracy to the best in each setting of a fleet, and NaN where it has not run."""
     settings = [entries for card in FLEETS if card != SENSORS for entries in read_card(card).values()]
-    return pd.DataFrame({label: np.mean(list_scores(runs)) for label, runs in entries.items()} for entries in settings)
+    means = pd.DataFrame({label: np.mean(list_scores(runs)) for label, runs in entries.items()} for entries in settings)
+    means = means[["FedAvg", *MOMENTUM_METHODS, *MUON]]
+    return means.rsub(means.max(axis=1), axis=0)
 
 
-def compute_worst_losses(means):
-    return means.rsub(means.max(axis=1), axis=0).max()
-
-
-@pytest.mark.parametrize(("block", "labels"), [("losses", CANDIDATES), ("losses with Muon", (*CANDIDATES, *MUON))])
-def test_the_worst_losses_are_those_of_the_records(block, labels):
-    means = read_accuracies()[[*labels]].dropna()
-    header, rows = read_table("docs/explanation/rare-clients.md", block)
-    assert f" {len(means)} " in header[0]
-    assert {label: loss for label, loss, *_ in rows} == compute_worst_losses(means).map("{:.1f}".format).to_dict()
+def test_the_worst_losses_are_those_of_the_records():
+    _, rows = read_table("docs/explanation/rare-clients.md", "losses")
+    assert {label: (worst, mean, int(count)) for label, worst, _, mean, count in rows} == {
+        label: (f"{losses.max():.1f}", f"{losses.mean():.1f}", losses.count())
+        for label, losses in compute_losses().items()
+    }
 
 
 def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
@@ -257,17 +255,26 @@ def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
 
 
 def test_the_readme_quotes_the_recorded_accuracies_of_muon_and_its_rivals():
-    paragraph = (ROOT / "README.md").read_text("utf-8").partition("**Then try")[2].partition("\n\n")[0]
+    paragraph = (ROOT / "README.md").read_text("utf-8").partition("**Start with")[2].partition("\n\n")[0]
     entries = read_card(AUGMENTED)["phones, tie 0"]
     means = [f"{np.mean(list_scores(entries[label])):.1f}" for label in (MUON[0], "FedAvgM", "FedAdam")]
     assert re.findall(r"([\d.]+)%", paragraph) == means
+    others = [(card, setting) for card in (TEXT, "fleet-letter", SENSORS) for setting in read_card(card)]
+    leads = [np.mean(compute_gain(*where, MUON[0], "FedAvgM")) for where in others]
+    assert min(leads) > 0
+    assert f"at most {max(leads):.1f} points" in paragraph
 
 
-def test_the_recommended_start_has_the_smallest_worst_loss_among_the_methods_that_share_its_settings():
-    worst = compute_worst_losses(read_accuracies().dropna(subset=[*CANDIDATES]).dropna(axis=1))
-    name = worst.idxmin().lower().replace("-", "_")
-    for page in ("README.md", "docs/explanation/choosing-a-strategy.md"):
-        assert re.findall(r"\*\*Start with `(\w+)`", (ROOT / page).read_text("utf-8")) == [name]
+def test_the_recommended_start_has_the_smallest_worst_loss():
+    card = yaml.safe_load((ROOT / f"scenarios/cards/{AUGMENTED}.yaml").read_text("utf-8"))
+    strategies = {entry["name"]: entry["strategy"] for entry in card["compare"]}
+    best = strategies[compute_losses().max().idxmin()]
+    readme, guide = (
+        (ROOT / page).read_text("utf-8") for page in ("README.md", "docs/explanation/choosing-a-strategy.md")
+    )
+    for page in (readme, guide):
+        assert re.findall(r"\*\*Start with `(\w+)`", page) == [best["name"]]
+    assert yaml.safe_load(re.findall("^strategy: (.*)", guide, re.MULTILINE)[0]) == best | {"server_lr": 2}
 
 
 @pytest.mark.parametrize("label", ["FedAvg", "FedVARP"])

@@ -62,19 +62,17 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended start: replace `strategy` with the next line, and uncomment `server` below. Take a quarter of the
-# `client.lr` that suits FedAvg at `server_lr: 2`.
-# strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {momentum: 0.75}}
-# At the same rate, FedAvgM is often as good, unless rare clients hold other classes than frequent ones:
-# strategy: {name: fedavgm, server_lr: 2, server_optimizer: {momentum: 0.8}}
-# Then try Muon in place of momentum, at the same rates. It gained most on augmented images:
+# Recommended start: FedAvg with the optimizer Muon on the server; see "Choosing a strategy" in the manual. Replace the
+# whole block `strategy` with the next line, and uncomment `server` below. This file's `client.lr` can stay.
+# strategy: {name: fedavg_muon, server_lr: 2}
+# A close second, which gives rare clients more weight:
 # strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {kind: muon}}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
   normalise: participants   # or population, or inverse_probability (unbiased)
   weights: uniform          # or examples, to weight clients by their size as in McMahan et al.
   # server_lr: 1.0          # the default is the optimizer's
-  # server_optimizer: {kind: adam}            # or momentum, yogi, amplify, fedhyper, ...
+  # server_optimizer: {kind: adam}            # or momentum, muon, yogi, amplify, fedhyper, ...
 
 # server: {average_rounds: 10}                # score and save an average of the server's recent models
 
@@ -92,7 +90,11 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # on_client_error: drop                       # treat a failing client as crashed; default: fail
 
 # For `fedsim compare`, in place of `strategy`. The first entry is plain FedAvg, which gets no momentum.
-# compare: [{name: fedavg, server_optimizer: null}, fedavgm, fedstale_recent, fedavg_muon]
+# compare:
+#   - {name: fedavg, server_optimizer: null}
+#   - fedavgm
+#   - fedavg_muon
+#   - {name: fedstale_recent, server_optimizer: {kind: muon}, label: FedStale-recent with Muon}
 # seeds: 10
 # tune: {budget: auto, momentum: true}        # each entry first searches for its learning rates and server momentum
 
