@@ -41,6 +41,8 @@ compare:
   - {name: FedAvg, strategy: {name: fedavg, server_optimizer: null}}
   - {name: FedAvgM, strategy: {name: fedavgm}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
+  - {name: FedAvg with Muon, strategy: {name: fedavg_muon}}
+  - {name: FedStale-recent with Muon, strategy: {name: fedstale_recent, server_optimizer: {kind: muon}}}
   - {name: FedVARP, strategy: {name: fedvarp}}
   - {name: FedStale, strategy: {name: fedstale, probabilities: estimated, cutoff: 50}, memory: {of: gradient}}
   - {name: FedAU, strategy: {name: fedau}}
@@ -60,7 +62,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Seven strategies on CIFAR-10 and real phones, without and with a tie
+  title: Nine strategies on CIFAR-10 and real phones, without and with a tie
   source: {paper: "fedsim's own benchmark, with the phones of FLASH (Yang et al., WWW 2021), as converted by dhruvsgarg/flame"}
   ours:
     - >-
@@ -79,6 +81,9 @@ card:
       its stored updates follow the decaying rate
     - >-
       Gossip with balance: it is the preset `rare`, and is tuned and ranked by the mean model of the clients that have trained
+    - >-
+      Muon: its two entries were added when the others' results were known, and `shrink` is not tuned. A pilot ran FedAvg
+      with Muon on this task without a tie, and compared values of `shrink` there, on none of this card's seeds
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -87,5 +92,7 @@ card:
     - {says: FedAvgM beats FedAvg, of: FedAvgM, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, of: FedStale-recent, above: FedAvg}
     - {says: FedStale-recent beats FedAvgM, of: FedStale-recent, above: FedAvgM}
-  hours: {full: 3, quick: 0.05}
+    - {says: FedAvg with Muon beats FedAvgM, of: FedAvg with Muon, above: FedAvgM}
+    - {says: Muon improves FedStale-recent, of: FedStale-recent with Muon, above: FedStale-recent}
+  hours: {full: 4, quick: 0.05}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1, tune.budget: 2}
