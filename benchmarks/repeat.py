@@ -30,14 +30,17 @@ def repeat(card: str, seed: int | None = None, only: Sequence[str] = ()) -> Iter
     if not seeds or seed not in (None, *seeds):
         sys.exit(f"{shipped}: has no such run; its seeds are {seeds}")
     seed = seeds[0] if seed is None else seed
+    settings, entries = ({record.key[part] for record in finals} for part in (0, 1))
+    if unknown := {*only} - settings - entries:
+        sys.exit(f"{shipped}: has no runs of {sorted(unknown)}; choose from {sorted((settings | entries) - {''})}")
+    # An entry without records would be tuned for hours, with nothing to compare it with.
+    selected = {*(settings & {*only} or settings), *(entries & {*only} or entries)}
     with TemporaryDirectory() as folder:
         file = Path(folder, "records.jsonl")
         lines = shipped.read_text("utf-8").splitlines(keepends=True)
         file.write_text("".join(line for line in lines if json.loads(line)["trial"] is not None), "utf-8")
-        result = reproduce(card, only=[f"seed={seed}", *only], record=file, out=Path(folder, "runs"))
+        result = reproduce(card, only=[f"seed={seed}", *filter(None, selected)], record=file, out=Path(folder, "runs"))
         again = read_records(file)
-    settings, entries = ({record.key[part] for record in finals} for part in (0, 1))
-    selected = {*(settings & {*only} or settings), *(entries & {*only} or entries)}
     for record in finals:
         if record.seed == seed and {*record.key[:2]} <= selected:
             peers = [other for other in finals if other.key[:2] == record.key[:2]]
@@ -64,7 +67,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("card")
     parser.add_argument("--seed", type=int)
-    parser.add_argument("--only", nargs="+", default=(), help="entries or settings; the default is all")
+    parser.add_argument("--only", nargs="+", action="extend", default=[], help="entries or settings; default: all")
     arguments = parser.parse_args()
     outcomes = dict(repeat(arguments.card, arguments.seed, arguments.only))
     print(*outcomes, sep="\n")

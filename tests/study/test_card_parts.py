@@ -14,6 +14,7 @@ import pytest
 from scipy.stats import ttest_rel
 
 from benchmarks.repeat import _compare, repeat
+from benchmarks.repeat import main as repeat_main
 from fedsim.analysis.cards.records import read_records
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.views.card import read_values, stack_for_paper
@@ -148,6 +149,26 @@ def test_a_recorded_run_repeats_only_if_its_bits_or_its_machine_allow_it(shipped
     monkeypatch.setattr("benchmarks.repeat.reproduce", partial(reproduce, parallel=1))
     outcomes = {line.partition(", seed")[0]: is_repeated for line, is_repeated in repeat("tiny.yaml")}
     assert outcomes == {"often, plain": True, "often, stale": False, "seldom, plain": True, "seldom, stale": False}
+
+
+def test_repeating_trains_only_the_selected_runs_that_have_records(shipped, monkeypatch):
+    def reproduce_and_list(*args, **options):
+        result = reproduce(*args, parallel=1, **options)
+        trained.append(sorted(record.key[:2] for record in result.records if record.key not in before))
+        return result
+
+    file = Path("results/tiny.jsonl")
+    lines = file.read_text().splitlines(keepends=True)
+    monkeypatch.setattr("benchmarks.repeat.reproduce", reproduce_and_list)
+    before, trained = {key for key, record in read_records(file).items() if record.trial}, []
+    monkeypatch.setattr("sys.argv", ["repeat", "tiny.yaml", "--only", "plain", "--only", "seldom"])
+    assert repeat_main() == 0
+    file.write_text("".join(line for line in lines if json.loads(line)["entry"] == "plain"))
+    before = {key for key, record in read_records(file).items() if record.trial}
+    assert all(dict(repeat("tiny.yaml", only=["often"])).values())
+    assert trained == [[("seldom", "plain")], [("often", "plain")]]
+    with pytest.raises(SystemExit, match=r"has no runs of \['stale'\]"):
+        next(repeat("tiny.yaml", only=["stale"]))
 
 
 def test_a_record_of_a_kernel_with_another_name_is_judged_by_its_results():
