@@ -30,7 +30,7 @@ FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 2, "fleet-letter": 4, 
 """Each card's number of settings."""
 DRAWN = [card for card in FLEETS if card != TEXT]
 FURTHER = {
-    "fleet-phones": ("FedAvg", "FedVARP", "FedStale", "FedAU", "Gossip with balance"),
+    "fleet-phones": ("FedAvg", "FedVARP", "FedStale", "FedAU", "Gossip with balance", *MUON),
     "fleet-skype": ("FedAvg",),
     AUGMENTED: ("FedAvg", "FedAdam", *MUON),
     "fleet-letter": ("FedAvg", *MUON),
@@ -257,12 +257,15 @@ def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
 def test_the_readme_quotes_the_recorded_accuracies_of_muon_and_its_rivals():
     paragraph = (ROOT / "README.md").read_text("utf-8").partition("**Start with")[2].partition("\n\n")[0]
     entries = read_card(AUGMENTED)["phones, tie 0"]
-    means = [f"{np.mean(list_scores(entries[label])):.1f}" for label in (MUON[0], "FedAvgM", "FedAdam")]
+    means = [f"{np.mean(list_scores(entries[label])):.1f}" for label in (MUON[1], MUON[0], "FedAvgM", "FedAdam")]
     assert re.findall(r"([\d.]+)%", paragraph) == means
-    others = [(card, setting) for card in (TEXT, "fleet-letter", SENSORS) for setting in read_card(card)]
-    leads = [np.mean(compute_gain(*where, MUON[0], "FedAvgM")) for where in others]
-    assert min(leads) > 0
-    assert f"at most {max(leads):.1f} points" in paragraph
+    images, others = (
+        [np.mean(compute_gain(card, setting, MUON[1], "FedAvgM")) for card in cards for setting in read_card(card)]
+        for cards in (["fleet-phones"], [TEXT, "fleet-letter", SENSORS])
+    )
+    assert f"by {min(images):.1f} to {max(images):.1f} points" in paragraph
+    assert min(others) > 0
+    assert f"at most {max(others):.1f} points" in paragraph
 
 
 def test_the_recommended_start_has_the_smallest_worst_loss():
@@ -273,7 +276,8 @@ def test_the_recommended_start_has_the_smallest_worst_loss():
         (ROOT / page).read_text("utf-8") for page in ("README.md", "docs/explanation/choosing-a-strategy.md")
     )
     for page in (readme, guide):
-        assert re.findall(r"\*\*Start with `(\w+)`", page) == [best["name"]]
+        optimizer = " and Muon" if best.get("server_optimizer") == {"kind": "muon"} else ""
+        assert re.findall(r"\*\*Start with `(\w+)`( and Muon)?", page) == [(best["name"], optimizer)]
     assert yaml.safe_load(re.findall("^strategy: (.*)", guide, re.MULTILINE)[0]) == best | {"server_lr": 2}
 
 

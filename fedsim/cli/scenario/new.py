@@ -62,11 +62,11 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended start: FedAvg with the optimizer Muon on the server; see "Choosing a strategy" in the manual. Replace the
-# whole block `strategy` with the next line, and uncomment `server` below. This file's `client.lr` can stay.
-# strategy: {name: fedavg_muon, server_lr: 2}
-# A close second, which gives rare clients more weight:
+# Recommended start: more weight for rare clients, and the optimizer Muon on the server; see "Choosing a strategy" in
+# the manual. Replace the whole block `strategy` with the next line, and uncomment `server`. `client.lr` can stay.
 # strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {kind: muon}}
+# A close second, which stores no updates:
+# strategy: {name: fedavg_muon, server_lr: 2}
 strategy:
   name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
   normalise: participants   # or population, or inverse_probability (unbiased)
