@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Server momentum or reweighting on a second real fleet? The task of real-fleet, with the availability of Skype's peers.
+# Server momentum, Muon or reweighting on a second real fleet? The task of real-fleet, with the availability of Skype's peers.
 #
 #   fedsim data get cifar10
 #   fedsim data get skype
@@ -41,6 +41,8 @@ compare:
   - {name: FedAvg, strategy: {name: fedavg, server_optimizer: null}}
   - {name: FedAvgM, strategy: {name: fedavgm}}
   - {name: FedStale-recent, strategy: {name: fedstale_recent}}
+  - {name: FedAvg with Muon, strategy: {name: fedavg_muon}}
+  - {name: FedStale-recent with Muon, strategy: {name: fedstale_recent, server_optimizer: {kind: muon}}}
 
 tune:
   search: climb
@@ -53,7 +55,7 @@ evaluate: {every: 20, clients: all}
 engine: {kind: auto, nodes: 1}
 
 card:
-  title: Three strategies on CIFAR-10 and Skype's peers, without and with a tie
+  title: Five strategies on CIFAR-10 and Skype's peers, without and with a tie
   source: {paper: "fedsim's own benchmark, with the log of Guha, Daswani and Jain, IPTPS 2006"}
   ours:
     - >-
@@ -68,6 +70,9 @@ card:
     - >-
       All methods: they are tuned and ranked by their average model over 100 rounds. A pilot ran FedAvgM and FedStale-recent
       on this task with both ties, but on none of this card's seeds
+    - >-
+      Muon: its two entries were added when the others' results were known, and `shrink` is not tuned. A pilot ran both
+      with a tie, but with crop and flip
   seeds: 10
   intervals: simultaneous
   last: 5
@@ -76,5 +81,7 @@ card:
     - {says: FedAvgM beats FedAvg, of: FedAvgM, above: FedAvg}
     - {says: FedStale-recent beats FedAvg, of: FedStale-recent, above: FedAvg}
     - {says: FedStale-recent beats FedAvgM, of: FedStale-recent, above: FedAvgM}
-  hours: {full: 1.2, quick: 0.03}
+    - {says: FedAvg with Muon beats FedAvgM, of: FedAvg with Muon, above: FedAvgM}
+    - {says: Muon improves FedStale-recent, of: FedStale-recent with Muon, above: FedStale-recent}
+  hours: {full: 2.2, quick: 0.03}
   quick: {rounds: 16, client.schedule.rounds: 16, card.seeds: 2, card.last: 1, tune.budget: 2}
