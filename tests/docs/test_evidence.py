@@ -37,7 +37,6 @@ FURTHER = {
     SENSORS: ("FedAvg", *MUON),
     TEXT: ("FedAdam", *MUON),
 }
-NOT_RUN = {("fleet-skype", "tie 0"): {*MUON}}
 MOMENTUM = "strategy.server_optimizer.momentum"
 AXES = {
     "client.lr": Axis((1,)),
@@ -54,9 +53,7 @@ def read_card(card):
     """Return the runs by setting and entry, in the order of their seeds."""
     runs = defaultdict(lambda: defaultdict(list))
     for run in sorted(read_records(ROOT / f"scenarios/cards/results/{card}.jsonl").values(), key=lambda run: run.seed):
-        # An entry's search may have begun.
-        if run.entry not in NOT_RUN.get((card, run.setting), ()):
-            runs[run.setting][run.entry].append(run)
+        runs[run.setting][run.entry].append(run)
     return runs
 
 
@@ -157,12 +154,9 @@ def test_each_row_of_the_phones_has_the_mean_verdict_and_margin_of_the_records()
 def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
     first = 61 if card in (AUGMENTED, TEXT) else 31
     assert len(read_card(card)) == settings
-    missing = {setting: NOT_RUN.get((card, setting), set()) for setting in read_card(card)}
-    assert {*read_saved(card)["not_run"]} == {
-        f"{label}, {setting}" for setting in missing for label in missing[setting]
-    }
-    for setting, entries in read_card(card).items():
-        assert entries.keys() == {*MOMENTUM_METHODS, *FURTHER[card]} - missing[setting]
+    assert not read_saved(card)["not_run"]
+    for entries in read_card(card).values():
+        assert entries.keys() == {*MOMENTUM_METHODS, *FURTHER[card]}
         for runs in entries.values():
             assert [run.seed for run in runs if run.trial is None] == [*range(first, first + 10)]
 
@@ -252,8 +246,6 @@ def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
     expected = []
     for card in FLEETS:
         for setting, entries in read_card(card).items():
-            if MUON[0] not in entries:
-                continue
             final = np.mean(list_scores(entries["FedAvgM"]))
             gains = [describe_gain(card, setting, label) for label in ("FedAdam", *MUON)]
             rounds = [find_round(entries[label], final) for label in (MUON[0], "FedAvgM")]
@@ -268,12 +260,7 @@ def test_the_readme_quotes_the_recorded_accuracies_of_muon_and_its_rivals():
     means = [f"{np.mean(list_scores(entries[label])):.1f}" for label in (MUON[1], MUON[0], "FedAvgM", "FedAdam")]
     assert re.findall(r"([\d.]+)%", paragraph) == means
     images, others = (
-        [
-            np.mean(compute_gain(card, setting, MUON[1], "FedAvgM"))
-            for card in cards
-            for setting, entries in read_card(card).items()
-            if MUON[1] in entries
-        ]
+        [np.mean(compute_gain(card, setting, MUON[1], "FedAvgM")) for card in cards for setting in read_card(card)]
         for cards in (["fleet-phones", "fleet-skype"], [TEXT, "fleet-letter", SENSORS])
     )
     assert f"by {min(images):.1f} to {max(images):.1f} points" in paragraph
