@@ -14,7 +14,7 @@ compare:
   - fedvarp
   - {name: fedstale, probabilities: estimated, label: FedStale}
   - fedau
-  - fedstale_recent
+  - {name: fedstale_recent, server_optimizer: {kind: muon}, label: FedStale-recent with Muon}
   - {name: gossip, preset: churn, evaluate_nodes: 10, label: Gossip}
 tune: auto  # Each method searches for its learning rates until little is left to gain.
 seeds: 10

@@ -31,5 +31,6 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
 
     variances = pd.read_csv(study.folder / "comparison.csv").sampling_variance_second_half
     assert (variances[[3, 5]] / variances[0]).tolist() == pytest.approx([1 / 3, 3], rel=0.1)
-    verdict = r"FedAvg with Muon \S+ is better than FedAvg, and Gossip \S+ is worse than FedAvg. No other method is"
+    better = r"FedAvg with Muon \S+ and FedStale-recent with Muon \S+ are better than FedAvg"
+    verdict = rf"{better}, and Gossip \S+ is worse than FedAvg. No other method is"
     assert re.search(verdict, " ".join(str(study).split()))
