@@ -29,7 +29,7 @@ from card_reports import (
 from fleets import FLEETS, SIMULATED, read_settings, tabulate_gains, tabulate_losses, tabulate_methods
 from gain_figure import describe_margins, draw_gains
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
-from muon_table import tabulate_muon
+from muon_table import tabulate_muon, tabulate_starts
 from rare_clients import (
     AVERAGED,
     FLEET,
@@ -164,6 +164,7 @@ def build_pages() -> dict[str, str]:
         "gains": join_cells(*tabulate_gains(settings)),
         "losses": join_cells(*tabulate_losses(settings)),
         "muon": join_cells(*tabulate_muon(settings)),
+        "starting values": join_cells(*tabulate_starts(settings)),
         "methods": join_cells(*tabulate_methods(settings)),
         "headline numbers": _count_experiments(recorded),
         "changed": _format_changes(recorded),

@@ -248,22 +248,38 @@ def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
         for setting, entries in read_card(card).items():
             final = np.mean(list_scores(entries["FedAvgM"]))
             gains = [describe_gain(card, setting, label) for label in ("FedAdam", *MUON)]
-            rounds = [find_round(entries[label], final) for label in (MUON[0], "FedAvgM")]
+            rounds = [find_round(entries[one], final) if one in entries else "–" for one in ("FedAvgM", *MUON)]
             expected.append([f"{final:.1f}", *gains, " / ".join(rounds)])
     _, rows = read_table("docs/explanation/rare-clients.md", "muon")
     assert sorted(row[1:] for row in rows) == sorted(expected)
 
 
-def test_the_readme_quotes_the_recorded_accuracies_of_muon_and_its_rivals():
+def test_the_gaps_of_the_starting_values_are_those_of_the_records():
+    def list_gaps(card, setting, label):
+        tried = (read_saved(card)["settings"][setting] if setting else read_saved(card)["comparison"])["tuning"][
+            "tried"
+        ]
+        choices = {trial["label"]: (*trial["values"].values(),) for trial in tried if trial["picked"]}
+        trials = [run for run in read_card(card)[setting][label] if run.trial]
+        scores = {(*run.trial.values(),): score(run) for run in trials if run.seed == trials[0].seed}
+        for share in (0.25, 0.5, 1):
+            points = [(share * np.prod(choices["FedAvg"]) / rate, rate, 0.8) for rate in (4, 2)]
+            yield next((f"{scores[choices[label]] - scores[point]:z.1f}" for point in points if point in scores), "–")
+
+    expected = [
+        [" / ".join(list_gaps(card, one, label)) for label in MUON] for card in DRAWN for one in read_card(card)
+    ]
+    _, rows = read_table("scenarios/cards/benchmark.md", "starting values")
+    assert sorted(row[1:] for row in rows) == sorted(expected)
+
+
+def test_the_readme_quotes_the_recorded_gains_of_muon():
     paragraph = (ROOT / "README.md").read_text("utf-8").partition("**Start with")[2].partition("\n\n")[0]
-    entries = read_card(AUGMENTED)["phones, tie 0"]
-    means = [f"{np.mean(list_scores(entries[label])):.1f}" for label in (MUON[1], MUON[0], "FedAvgM", "FedAdam")]
-    assert re.findall(r"([\d.]+)%", paragraph) == means
     images, others = (
         [np.mean(compute_gain(card, setting, MUON[1], "FedAvgM")) for card in cards for setting in read_card(card)]
-        for cards in (["fleet-phones", "fleet-skype"], [TEXT, "fleet-letter", SENSORS])
+        for cards in (["fleet-phones", "fleet-skype", AUGMENTED], [TEXT, "fleet-letter", SENSORS])
     )
-    assert f"by {min(images):.1f} to {max(images):.1f} points" in paragraph
+    assert f"by {min(images):.0f} to {max(images):.0f} points" in paragraph
     assert min(others) > 0
     assert f"at most {max(others):.1f} points" in paragraph
 

@@ -63,7 +63,8 @@ participation:              # client availability and sampling; independent of t
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
 # Recommended start: more weight for rare clients, and the optimizer Muon on the server; see "Choosing a strategy" in
-# the manual. Replace the whole block `strategy` with the next line, and uncomment `server`. `client.lr` can stay.
+# the manual. Replace the whole block `strategy` with the next line, and uncomment `server`. This task's `client.lr`
+# can stay; on yours, take a quarter of the one that suits FedAvg.
 # strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {kind: muon}}
 # A close second, which stores no updates:
 # strategy: {name: fedavg_muon, server_lr: 2}
@@ -140,7 +141,7 @@ strategy: {name: fedavg}
 evaluate: {every: 10}
 checkpoint: {every: 10}     # `fedsim resume` continues from the last checkpoint
 
-# compare: [fedavg, fedprox, scaffold, moon, fedsam]    # for `fedsim compare`
+# compare: [fedavg, fedavg_muon, fedprox, scaffold, moon, fedsam]    # for `fedsim compare`
 """
 )
 
