@@ -21,16 +21,17 @@ def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
     rows = [re.split(r"  +", row.strip()) for row in table.splitlines()[2:10]]
     # Another processor may classify a few test examples differently.
     assert study.table.test_accuracy.tolist() == pytest.approx([float(row[1]) for row in rows], abs=0.002)
+    printed = " ".join(str(study).split())
     margins = {
         row[0]: (margin, float(row[-1]))
         for row, margin in zip(rows, study.tuning.margins.values(), strict=True)
         if row[-1] != "collapsed"
     }
-    assert {row[0] for row in rows} - margins.keys() == {*re.findall(r"(\S+) collapsed or diverged", str(study))}
+    assert {row[0] for row in rows} - margins.keys() == {*re.findall(r"(\S+) collapsed or diverged", printed)}
     assert all(margin == pytest.approx(shown, abs=0.002) for margin, shown in margins.values()), margins
 
     variances = pd.read_csv(study.folder / "comparison.csv").sampling_variance_second_half
     assert (variances[[3, 5]] / variances[0]).tolist() == pytest.approx([1 / 3, 3], rel=0.1)
     better = r"FedAvg with Muon \S+ and FedStale-recent with Muon \S+ are better than FedAvg"
     verdict = rf"{better}, and Gossip \S+ is worse than FedAvg. No other method is"
-    assert re.search(verdict, " ".join(str(study).split()))
+    assert re.search(verdict, printed)
