@@ -17,6 +17,8 @@ from fedsim.analysis.results.decisions import Paired
 RECORDS = Path(__file__).parents[1] / "scenarios" / "cards" / "results"
 FLEETS = ("fleet-phones", "fleet-skype", "fleet-augmented", "fleet-letter", "fleet-extrasensory", "fleet-text")
 SIMULATED = "rare-clients"
+DEEPER = "muon-transformer"
+"""A short check with a deeper network, which does not enter the advice."""
 MOMENTUM_METHODS = ("FedAvgM", RECENT)
 MUON = ("FedAvg with Muon", f"{RECENT} with Muon")
 CANDIDATES = ("FedAvg", *MOMENTUM_METHODS, *MUON)
@@ -30,6 +32,7 @@ TASKS = {
     "Letters, Skype": ("fleet-letter", "Skype, "),
     "Sensors, phones": ("fleet-extrasensory", ""),
     "Text, phones": ("fleet-text", ""),
+    "Text, transformer": (DEEPER, ""),
 }
 """Each task and fleet, with its card and the start of its settings' names."""
 MOMENTUM = "strategy.server_optimizer.momentum"
@@ -126,7 +129,7 @@ def tabulate_methods(settings: Sequence[Setting]) -> tuple[list[str], list[list[
     """Return a header, and a row for each method in each setting on a real fleet, with what its tuning chose."""
     rows = []
     for setting in settings:
-        if setting.card not in FLEETS:
+        if setting.card not in (*FLEETS, DEEPER):
             continue
         scores = setting.scores
         for label, score in scores.intervals.items():

@@ -26,7 +26,7 @@ from card_reports import (
     format_saved_table,
     format_time,
 )
-from fleets import FLEETS, SIMULATED, read_settings, tabulate_gains, tabulate_losses, tabulate_methods
+from fleets import DEEPER, FLEETS, SIMULATED, read_settings, tabulate_gains, tabulate_losses, tabulate_methods
 from gain_figure import describe_margins, draw_gains
 from misses import CHANGES, OVERRIDES, PREDICTIONS, format_predictions, format_smoothed_first_runs
 from muon_table import tabulate_muon, tabulate_starts
@@ -110,7 +110,8 @@ def save_results(folders: Sequence[str]) -> None:
         name = result["card"]
         overrides = [*OVERRIDES.get(name, ())]
         is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
-        if name in (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *FLEETS, FOCUS, *AVERAGED, *REMEDIES) and is_changed:
+        tabulated = (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *FLEETS, DEEPER, FOCUS, *AVERAGED, *REMEDIES)
+        if name in tabulated and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         if name in SOURCES and not any(table["metric"] in ("published", "summary") for table in result["tables"]):

@@ -270,6 +270,7 @@ LARGE_RESULTS = (
     "fleet-extrasensory",
     "fleet-augmented",
     "fleet-text",
+    "muon-transformer",
 )
 
 

@@ -28,6 +28,7 @@ AUGMENTED = "fleet-augmented"
 TEXT = "fleet-text"
 FLEETS = {"fleet-phones": 2, "fleet-skype": 2, AUGMENTED: 2, "fleet-letter": 4, SENSORS: 1, TEXT: 1}
 """Each card's number of settings."""
+DEEPER = "muon-transformer"
 DRAWN = [card for card in FLEETS if card != TEXT]
 FURTHER = {
     "fleet-phones": ("FedAvg", "FedVARP", "FedStale", "FedAU", "Gossip with balance", *MUON),
@@ -65,7 +66,7 @@ def read_curve(run):
 def read_late(run):
     if run.exit_code:
         return [np.nan]
-    last = 3 if "test_f1_macro" in run.curves else 5
+    last = 3 if "test_f1_macro" in run.curves or run.summary["name"].startswith(DEEPER) else 5
     return read_curve(run)[1][-last:]
 
 
@@ -88,8 +89,8 @@ def compute_gain(card, setting, label, baseline="FedAvg"):
 def compute_margin(card, setting, label):
     trials = [run for run in read_card(card)[setting][label] if run.trial is not None]
     keys = [key for key in AXES if key in trials[0].trial]
-    climb = Careful() if card in (AUGMENTED, TEXT) else Climb()
-    search = Closing(climb=climb) if card in FLEETS else climb
+    climb = Careful() if card in (AUGMENTED, TEXT, DEEPER) else Climb()
+    search = Closing(climb=climb) if card in (*FLEETS, DEEPER) else climb
     scale = Scale(untrained=read_curve(trials[0])[1][0], perfect=1)
     scores = defaultdict(list)
     for run in trials:
@@ -161,6 +162,12 @@ def test_each_setting_has_all_its_methods_and_ten_fresh_seeds(card, settings):
             assert [run.seed for run in runs if run.trial is None] == [*range(first, first + 10)]
 
 
+def test_the_deeper_network_has_three_methods_and_five_fresh_seeds():
+    assert not read_saved(DEEPER)["not_run"]
+    seeds = {label: [run.seed for run in runs if run.trial is None] for label, runs in read_card(DEEPER)[""].items()}
+    assert seeds == {label: [*range(61, 66)] for label in ("FedAvgM", "FedAdam", MUON[0])}
+
+
 def test_the_figure_has_the_gains_and_shifts_of_the_records():
     shifts = read_shifts().groupby(["card", "setting"]).mean()
     expected = {}
@@ -193,10 +200,10 @@ def test_each_row_of_the_fleets_has_the_score_verdict_and_margin_of_the_records(
         (
             label,
             f"{np.mean(list_scores(runs)):.1f}",
-            derive_mark(card, setting, label, "FedAvgM" if card == TEXT else "FedAvg"),
+            derive_mark(card, setting, label, "FedAvgM" if card in (TEXT, DEEPER) else "FedAvg"),
             f"{compute_margin(card, setting, label):.1f}",
         )
-        for card in FLEETS
+        for card in (*FLEETS, DEEPER)
         for setting, entries in read_card(card).items()
         for label, runs in entries.items()
     ]
@@ -244,7 +251,7 @@ def test_each_row_of_muon_has_the_gains_verdicts_and_rounds_of_the_records():
         return next((f"{round:,}" for round, mean in curves.mean().items() if 100 * mean >= target), "never")
 
     expected = []
-    for card in FLEETS:
+    for card in (*FLEETS, DEEPER):
         for setting, entries in read_card(card).items():
             final = np.mean(list_scores(entries["FedAvgM"]))
             gains = [describe_gain(card, setting, label) for label in ("FedAdam", *MUON)]
