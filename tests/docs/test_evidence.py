@@ -288,6 +288,7 @@ def test_the_readme_quotes_the_recorded_gains_of_muon():
     )
     assert f"by {min(images):.0f} to {max(images):.0f} points" in paragraph
     assert min(others) > 0
+    assert f"by {np.mean(compute_gain(DEEPER, '', MUON[0], 'FedAvgM')):.0f} points in short runs" in paragraph
     assert f"at most {max(others):.1f} points" in paragraph
 
 
