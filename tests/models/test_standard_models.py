@@ -137,7 +137,7 @@ def test_new_writes_the_usual_cifar_10_scenario(tmp_path):
     file.write_text(file.read_text().replace("# compare:", "compare:"))
     loaded = load(file, ["data.path=."])
     assert (loaded.model.name, loaded.model.norm, loaded.data.partition.capped) == ("resnet18", "batch", True)
-    assert len(yaml.safe_load(file.read_text())["compare"]) == 5
+    assert len(yaml.safe_load(file.read_text())["compare"]) == 6
 
 
 @pytest.mark.full
