@@ -90,6 +90,7 @@ RARE = BASE | {"participation": {"kind": "bernoulli", "probabilities": [0.9, 0.5
 ORDERS = {"dataset": "table", "path": "data/orders.csv", "clients": 4, "label": "late", "features": ["a", "b"]}
 SHOPS = {"dataset": "table", "label": "größe", "client": "shop"}
 DAYS = {"kind": "trace", "file": "days.csv", "round_s": 3600, "time_format": "%d/%m/%Y"}
+VISITS = {"dataset": "table", "path": "data/visits.csv", "clients": 4, "label": "ill", "features": ["a", "b"]}
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "0.1": {
         "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
@@ -227,8 +228,30 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "utf-16": BASE | {"data": SHOPS | {"path": "data/utf-16.csv"}},
         "days": TOY | {"participation": DAYS},
     },
+    "0.13": {
+        "muon": PEERS | {"strategy": {"name": "fedstale_recent", "server_optimizer": {"kind": "muon"}}},
+        "nesterov": BASE | {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "momentum", "nesterov": True}}},
+        "data-seed": BASE | {"data_seed": 5},
+        "ids": PEERS | {"data": VISITS | {"ids": ["ward_id"], "split_by": "random"}},
+        "numeric-id": BASE | {"data": VISITS | {"features": ["a", "ward_id"], "normalise": "channel"}},
+        "sorted-duration": BASE | {"data": VISITS},
+        "codes": BASE | {"data": VISITS | {"missing_values": [0], "missing": "impute", "split_by": "random"}},
+    },
 }
 """Scenarios by the first release that supports them."""
+REQUIRED_KEYS: dict[str, tuple[str, str, dict[str, Any]]] = {
+    "bytes": ("0.2", "data", {"divide_by": 1}),
+    **dict.fromkeys(
+        ("trace", "unix-trace", "trace-gossip", "ready"), ("0.13", "participation", {"columns": {"state": ""}})
+    ),
+    "named-labels": ("0.13", "task", {"positive": "fraud"}),
+    "prices": ("0.13", "task", {"loss": "mse"}),
+    "cp1252": ("0.13", "data", {"encoding": "cp1252"}),
+    "utf-16": ("0.13", "data", {"encoding": "utf-16"}),
+}
+"""The first release that refuses a scenario as written, and the section and keys of its upgrade step."""
+RETIRED = {"stop": "0.2", "unbuffered": "0.13"}
+"""The first release that refuses a scenario with any keys."""
 NUMBERED = {"dataset": "image_folder", "path": "data/numbered", "size": 4, "clients": 4}
 CLINICS = {"dataset": "table", "path": "data/clinics.csv", "client": "site", "label": "ill", "missing": "impute"}
 ADDED: dict[str, dict[str, dict[str, Any]]] = {
@@ -515,6 +538,17 @@ def write_inputs(release: str) -> None:
         write_patients(generator)
     if is_since(release, "0.12"):
         write_exports(generator)
+    if is_since(release, "0.13"):
+        write_visits(generator)
+
+
+def write_visits(generator: np.random.Generator) -> None:
+    """Write a table that is sorted by a duration called `time`, and has a numeric ID and zeros in two columns."""
+    rows = ["time,ward_id,a,b,ill\n"]
+    for row in range(120):
+        a, b = generator.normal(size=2).round(1)
+        rows.append(f"{4 + 2 * row + row % 2},{100 + generator.integers(6)},{a},{b},{int(a > 0)}\n")
+    Path("data/visits.csv").write_text("".join(rows))
 
 
 def write_exports(generator: np.random.Generator) -> None:
@@ -613,14 +647,18 @@ def write_run(name: str, scenario: dict[str, Any]) -> None:
     shutil.rmtree("longer")
 
 
+def list_scenarios(release: str) -> dict[str, dict[str, Any]]:
+    """Return the scenarios that a release can run, with the keys that it requires."""
+    runs = {name: one for first, added in RUNS.items() if is_since(release, first) for name, one in added.items()}
+    for name, (first, section, keys) in REQUIRED_KEYS.items():
+        if name in runs and is_since(release, first):
+            runs[name] = runs[name] | {section: runs[name].get(section, {}) | keys}
+    return {name: one for name, one in runs.items() if name not in RETIRED or not is_since(release, RETIRED[name])}
+
+
 def write_runs(release: str) -> None:
-    for first, scenarios in RUNS.items():
-        for name, scenario in scenarios.items() if is_since(release, first) else ():
-            # Only 0.1 read bytes without `divide_by`.
-            divided = {"data": scenario["data"] | {"divide_by": 1}} if name == "bytes" and release != "0.1" else {}
-            # Only 0.1 stopped on `update_norm`.
-            if name != "stop" or release == "0.1":
-                write_run(name, scenario | divided)
+    for name, scenario in list_scenarios(release).items():
+        write_run(name, scenario)
 
 
 def write_interrupted_tuning(release: str) -> None:
@@ -661,7 +699,8 @@ def write_studies(release: str) -> None:
         climbed = TUNED | {"card": CARD["card"], "tune": {"budget": 8}}
         command("reproduce", scenario_file("climbed-card", climbed), "--record", "climbed-card.jsonl", *serial)
     if is_since(release, "0.12"):
-        for name, tune in ("auto", "auto"), ("raced", {"budget": 8, "search": "race"}):
+        raced = {} if is_since(release, "0.13") else {"raced": {"budget": 8, "search": "race"}}
+        for name, tune in {"auto": "auto", **raced}.items():
             file = scenario_file(name, TUNED | {"tune": tune})
             command("compare", file, "--seeds", "2", "--out", f"finished/{name}", *serial)
         file = scenario_file("references", HOSPITALS | {"compare": ["fedavg", "centralized", "local"]})
@@ -713,14 +752,14 @@ def write_synced_database() -> None:
             command("sync", folder, "--service", address)
 
 
-def write_spool() -> None:
+def write_spool(release: str) -> None:
     """Leave an event that waits for the store, as a killed run does."""
-    from fedsim.metrics import RoundDone
-    from fedsim.metrics.spool import Spool
+    from fedsim.metrics import RoundDone, spool
 
-    spool = Spool("spool.jsonl", str(Path("runs/fedsim.db").absolute()))
-    spool.append([RoundDone(run="waiting", round=1, values={"train_loss": 0.5})])
-    spool.close()
+    kind = spool.UndeliveredEventFile if is_since(release, "0.13") else spool.Spool
+    file = kind("spool.jsonl", str(Path("runs/fedsim.db").absolute()))
+    file.append([RoundDone(run="waiting", round=1, values={"train_loss": 0.5})])
+    file.close()
 
 
 def write_release(release: str) -> None:
@@ -736,7 +775,7 @@ def write_release(release: str) -> None:
         write_synced_database()
     if is_since(release, "0.9"):
         command("predict", "runs/average", "data/table.csv", "--out", "predicted.csv")
-    write_spool()
+    write_spool(release)
 
 
 def write_added(release: str) -> None:
