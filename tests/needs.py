@@ -17,7 +17,7 @@ from importlib import import_module
 # PATH is read once, because the tests put stand-ins for these programs in front of it.
 FOLDERS = [*os.get_exec_path(), "/usr/sbin", "/sbin", *sorted(glob("/usr/lib/postgresql/*/bin"), reverse=True)]
 STAND_INS = "fedsim-stand-ins-"
-LAST_RELEASE = "f62c46ec"
+LAST_RELEASE = "48444e84"
 """The commit of release 0.12. A shallow clone or a source distribution lacks it."""
 
 

@@ -15,7 +15,7 @@ import fedsim
 from fedsim.clients import mkl
 from tests.compat.freeze import check_out, run_script
 from tests.compat.test_stored_runs import VERSIONS, compare_with_release
-from tests.compat.write_files import BASE, BUFFERED, MORE_ROUNDS, RUNS
+from tests.compat.write_files import BASE, MORE_ROUNDS, list_scenarios
 from tests.needs import LAST_RELEASE
 
 pytestmark = [pytest.mark.needs("history"), pytest.mark.slow]
@@ -23,31 +23,13 @@ pytestmark = [pytest.mark.needs("history"), pytest.mark.slow]
 ROUNDED = set()
 """The runs whose kernel has changed since, so that they round differently."""
 
-STEPS = {"local_steps": 2, "batch_size": 8}
-DECAY = {"client": STEPS | {"lr_decay": 0.5}}
-ABSENT = {"participation": {"kind": "schedule", "cohorts": [[0, 1, 2]] * 54 + [[0, 1, 2, 3]] * 4}}
-LATE_CLIENT = ABSENT | {"rounds": 54, "evaluate": {"every": 54}, "checkpoint": {"every": 54}}
-ESTIMATED = {"probabilities": "estimated"}
-DIVIDING = ESTIMATED | {"normalise": "inverse_probability"}
-FORMER_DEFAULTS = {
-    "gossip": {"strategy": "gossip"},
-    "cutoff-fedstale": LATE_CLIENT | {"strategy": {"name": "fedstale"} | ESTIMATED},
-    "decay-fedstale": DECAY | {"strategy": "fedstale"},
-    "server-adam": {"strategy": {"name": "fedavg", "server_optimizer": "adam"}},
-    "client-adam": {"client": STEPS | {"optimizer": "adam"}},
-}
-FURTHER_DEFAULTS = {
-    "gossip-on-a-graph": {"strategy": {"name": "gossip", "topology": "complete"}},
-    "gossip-mean": ABSENT | {"strategy": {"name": "gossip", "preset": "churn"}},
-    "cutoff-fedsteer": LATE_CLIENT | {"strategy": {"name": "fedsteer"} | ESTIMATED},
-    **{f"cutoff-{name}": LATE_CLIENT | {"strategy": {"name": name} | DIVIDING} for name in ("fedavg", "fedvarp")},
-    **{f"decay-{name}": DECAY | {"strategy": name} for name in ("fedsteer", "mimic")},
-    **{f"decay-{name}": DECAY | BUFFERED | {"strategy": name} for name in ("ace", "ca2fl", "fedstale_async")},
-    **{
-        f"server-{kind}": {"strategy": {"name": "fedavg", "server_optimizer": kind}}
-        for kind in ("adabelief", "adagrad", "lamb", "yogi")
-    },
-    **{f"client-{name}": {"client": STEPS | {"optimizer": name}} for name in ("adagrad", "adamw")},
+FORMER_DEFAULTS = {}
+"""Scenarios, as keys beside `BASE`, that mean something else today."""
+UNCHANGED = {
+    "fedstale": {"strategy": "fedstale", "engine": {"kind": "serial", "nodes": 1}},
+    "muon": {"model": "mlp", "strategy": {"name": "fedstale_recent", "server_optimizer": "muon"}},
+    "server-adam": {"strategy": "fedadam", "server": {"average_rounds": 3}},
+    "client-adam": {"client": BASE["client"] | {"optimizer": "adam", "clip_norm": 0.5, "lane": 1}},
 }
 TRAIN = """
 import json, sys, fedsim
@@ -77,9 +59,8 @@ def resume_and_compare(name, rounds, tolerance=0.0):
     return run
 
 
-@pytest.mark.parametrize("defaults", [FORMER_DEFAULTS, pytest.param(FURTHER_DEFAULTS, marks=pytest.mark.full)])
-def test_a_former_default_holds_and_is_another_experiment_than_the_new_one(defaults, tree):
-    scenarios = {name: BASE | {"name": name} | keys for name, keys in defaults.items()}
+def test_a_run_keeps_its_bits_and_a_changed_default_is_another_experiment(tree):
+    scenarios = {name: BASE | {"name": name} | keys for name, keys in (UNCHANGED | FORMER_DEFAULTS).items()}
     variables = os.environ | {"PYTHONPATH": str(tree)}
     subprocess.run(
         [sys.executable, "-P", "-c", TRAIN], input=json.dumps(scenarios), text=True, env=variables, check=True
@@ -90,15 +71,14 @@ def test_a_former_default_holds_and_is_another_experiment_than_the_new_one(defau
         assert resumed["scenario_hash"] == stored["scenario_hash"], name
         assert resumed["params_sha256"] == fedsim.open_run(f"expected/{name}").summary["params_sha256"], name
         new = fedsim.run(scenario, out=f"new/{name}")
-        assert new.summary["scenario_hash"] != stored["scenario_hash"], name
+        assert (new.summary["scenario_hash"] == stored["scenario_hash"]) == (name in UNCHANGED), name
         longer = fedsim.resume(new.folder, rounds=resumed["rounds"]).summary
-        assert longer["final"]["test_loss"] != resumed["final"]["test_loss"], name
+        assert (longer["params_sha256"] == resumed["params_sha256"]) == (name in UNCHANGED), name
 
 
 @pytest.mark.full
 @pytest.mark.timeout(1800)
 def test_each_kind_of_frozen_run_resumes_to_the_same_bits(tree, tmp_path):
     run_script(tree, tmp_path, "write_files.py", VERSIONS[-1], "runs")
-    # Only release 0.1 has the run "stop".
-    for name in sorted({name for runs in RUNS.values() for name in runs} - {"stop"}):
+    for name in list_scenarios(VERSIONS[-1]):
         resume_and_compare(name, MORE_ROUNDS, 1e-4 if name in ROUNDED else 0.0)

@@ -30,11 +30,7 @@ from tests.needs import LAST_RELEASE
 
 pytestmark = [pytest.mark.needs("history"), pytest.mark.slow]
 
-_KERNEL_KEYWORDS = ("began_in_old_release", "earlier_kernels", "head_by_declaration", "rules", "untuned_convolutions")
-UPGRADE_STEPS = {
-    **{f"api fedsim.core.LocalTrainingConfig({name})": "remove the keyword" for name in _KERNEL_KEYWORDS},
-    "key fedsim.scenario.tuning.Tuning.search=race": "write `climb`",
-}
+UPGRADE_STEPS = {}
 """What no longer works unedited, as the tests name it, and its step in the changelog."""
 
 NOT_IN_PYTHON = {"db", "status"}

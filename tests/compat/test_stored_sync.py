@@ -13,7 +13,7 @@ from tests.service.conftest import AccessRules, listening
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("release", full_except(["0.8", "0.9", "0.10", "0.11", "0.12"], "0.8"))
+@pytest.mark.parametrize("release", full_except(["0.8", "0.9", "0.10", "0.11", "0.12", "0.13"], "0.8"))
 def test_its_synced_database_opens_and_loses_nothing_in_a_sync(release, unpack, monkeypatch):
     unpack(release)
     monkeypatch.setenv("FEDSIM_TOKEN", TOKEN)

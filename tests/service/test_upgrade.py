@@ -36,7 +36,14 @@ __all__ = ["command", "roles", "unpack"]
 pytestmark = pytest.mark.slow
 on_postgresql = pytest.mark.needs("postgresql")
 
-COMMITS = {"0.8": "5fb60a85", "0.9": "98d56dd9", "0.10": "b6c48cce", "0.11": "99058072", "0.12": "f62c46ec"}
+COMMITS = {
+    "0.8": "5fb60a85",
+    "0.9": "98d56dd9",
+    "0.10": "b6c48cce",
+    "0.11": "99058072",
+    "0.12": "f62c46ec",
+    "0.13": "48444e84",
+}
 LATER_TABLES = "fedsim_blocks, fedsim_heartbeats, fedsim_receipts, fedsim_plans, fedsim_deleted"
 TUNED = {
     "name": "toy",

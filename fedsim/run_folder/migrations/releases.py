@@ -16,6 +16,7 @@ RELEASES = {
     10: "0.11",
     11: "0.12",
     12: "0.13",
+    13: "0.14",
 }
 """The last release that wrote each format. A run's recorded version is no guide: 0.3 says 0.2.0."""
 FORMATS = {release: number for number, release in RELEASES.items()}
