@@ -20,8 +20,8 @@ from fedsim.system.process_resources import get_processor_name, make_allocator_k
 _Flag = tuple[Any, str, bool | str]
 """An object in `torch.backends`, the name of one of its attributes, and a value."""
 
-_deterministic = True
-"""Whether the GPU runs of this process are limited to deterministic kernels."""
+_gpu_options: tuple[bool, bool | None] = (True, None)
+"""The arguments of the latest `configure_gpu`."""
 _gpu_runs: list[tuple[Any, ...]] = []
 """One entry for each open `restoring_gpu_settings` block: the settings from before the first of them."""
 
@@ -35,8 +35,8 @@ def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
     Return a dict that describes the machine and these settings (its fingerprint).
     """
     # With several threads, sums would depend on the number of cores. A deterministic GPU also uses a fixed cuBLAS
-    # workspace and full float32 products (no TF32). Operands must also always have the same alignment. The kernels
-    # therefore copy their inputs into PyTorch's own allocations, which are aligned to 64 bytes.
+    # workspace. Operands must also always have the same alignment. The kernels therefore copy their inputs into
+    # PyTorch's own allocations, which are aligned to 64 bytes.
     # Keeping freed memory for the next training step does not affect results.
     make_allocator_keep_freed_memory()
     set_import_time_variables()  # Set these again, in case the environment was cleared after the import.
@@ -47,7 +47,7 @@ def set_reproducible_numerics(device: str = "cpu") -> dict[str, str | int]:
     # This matters only for long vectors; short ones use one thread anyway.
     _get_threadpool_controller(len(sys.modules)).limit(limits=1, user_api="blas")
     if torch.device(device).type == "cuda":
-        configure_gpu(deterministic=_deterministic)
+        configure_gpu(deterministic=_gpu_options[0], tf32=_gpu_options[1])
     has_mkl = torch.backends.mkl.is_available()  # type: ignore[no-untyped-call]
     return {
         "torch": torch.__version__,
@@ -88,12 +88,11 @@ def _get_threadpool_controller(modules: int) -> ThreadpoolController:
     return ThreadpoolController()
 
 
-def configure_gpu(*, deterministic: bool) -> None:
-    """Restrict this process to deterministic GPU operations, or allow faster ones with TF32 and cuDNN autotuning."""
-    fast = not deterministic
-    flags = [*_choose_tf32_flags(fast), *((compiler, "enabled", False) for compiler in _list_kernel_compilers())]
+def configure_gpu(*, deterministic: bool, tf32: bool | None = None) -> None:
+    """Apply the keys `engine.deterministic` and `engine.tf32` to this process."""
+    flags = [*_choose_tf32_flags(tf32), *((compiler, "enabled", False) for compiler in _list_kernel_compilers())]
     # Deterministic mode would fill every new tensor with NaN, which is wasted: the kernels write before they read.
-    _set_gpu_settings((deterministic, deterministic, False, False, fast, flags))
+    _set_gpu_settings(((deterministic, tf32), deterministic, False, False, not deterministic, flags))
 
 
 @contextmanager
@@ -123,7 +122,7 @@ def _get_gpu_settings() -> tuple[Any, ...]:
     import torch
 
     return (
-        _deterministic,
+        _gpu_options,
         torch.are_deterministic_algorithms_enabled(),
         torch.is_deterministic_algorithms_warn_only_enabled(),
         *(getattr(owner, name) for owner, name in _list_gpu_flags(torch)),
@@ -132,10 +131,10 @@ def _get_gpu_settings() -> tuple[Any, ...]:
 
 
 def _set_gpu_settings(settings: tuple[Any, ...]) -> None:
-    global _deterministic
+    global _gpu_options
     import torch
 
-    _deterministic, algorithms, warn_only, *flags, named_flags = settings
+    _gpu_options, algorithms, warn_only, *flags, named_flags = settings
     _set_deterministic_algorithms(algorithms, warn_only=warn_only)
     for (owner, name), value in zip(_list_gpu_flags(torch), flags, strict=True):
         setattr(owner, name, value)
@@ -177,8 +176,8 @@ def _list_kernel_compilers() -> list[Any]:
     return [] if native is None else [getattr(native, name) for name in native.available_dsls]
 
 
-def _choose_tf32_flags(allow: bool) -> list[_Flag]:
-    """Return the flags that turn TF32 on or off.
+def _choose_tf32_flags(allow: bool | None) -> list[_Flag]:
+    """Return the flags that turn TF32 on or off. None is PyTorch's default, which allows it only in cuDNN.
 
     PyTorch 2.9 added `fp32_precision`, and raises an error if it contradicts `allow_tf32`. So both are set.
     `allow_tf32` comes first, because it overwrites the other.
@@ -187,11 +186,13 @@ def _choose_tf32_flags(allow: bool) -> list[_Flag]:
 
     cudnn: Any = torch.backends.cudnn
     matmul = torch.backends.cuda.matmul
-    operations = (matmul, cudnn.conv, cudnn.rnn) if hasattr(torch.backends, "fp32_precision") else ()
-    return [
-        *((owner, "allow_tf32", allow) for owner in (cudnn, matmul)),
-        *((owner, "fp32_precision", "tf32" if allow else "ieee") for owner in operations),
-    ]
+    in_cudnn = allow is not False
+    in_matmul = allow is True
+    flags: list[_Flag] = [(cudnn, "allow_tf32", in_cudnn), (matmul, "allow_tf32", in_matmul)]
+    if hasattr(torch.backends, "fp32_precision"):
+        for owner, is_on in (matmul, in_matmul), (cudnn.conv, in_cudnn), (cudnn.rnn, in_cudnn):
+            flags.append((owner, "fp32_precision", "tf32" if is_on else "ieee"))
+    return flags
 
 
 def _get_tf32_flags() -> list[_Flag]:

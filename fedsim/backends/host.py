@@ -62,7 +62,7 @@ class HostSettings:
     node_type : creates the nodes of a run without a buffered server.
     client_weights : (N,) the clients' weights in the objective, if the nodes need them to evaluate.
     custom_training : the user's custom local training, if any.
-    deterministic : whether to use deterministic algorithms (the scenario key `engine.deterministic`).
+    deterministic, tf32 : the scenario's keys of these names under `engine`.
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
     gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
     buffered : whether the server is asynchronous, with a buffer of updates.
@@ -84,6 +84,7 @@ class HostSettings:
     task: LearningTask | None = None
     custom_training: CustomTrainingFactory | None = None
     deterministic: bool = True
+    tf32: bool | None = None
     gpu_share: float = 1.0
     gpus: tuple[str, ...] = ()
     evaluation_batch: int | None = None

@@ -28,7 +28,7 @@ def create_host(plan: HostSettings, data: ClientData, nodes: Sequence[int]) -> H
             return Host(plan, data, nodes)
     gpu.require_cuda()
     with gpu.translate_gpu_errors("while loading the model and the data"):
-        reproducible_numerics.configure_gpu(deterministic=plan.deterministic)
+        reproducible_numerics.configure_gpu(deterministic=plan.deterministic, tf32=plan.tf32)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
         share = plan.gpu_share * PROCESS_GPU_SHARE.get()
         lane_bytes = int(min(LANE_BYTES["cuda"], gpu.get_gpu_memory_bytes() // 2) * share)

@@ -99,7 +99,10 @@ class SerialEngine:
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
-    """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
+    """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
+    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
+    convolutions and recurrent layers do."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,7 +141,10 @@ class MultiprocessEngine:
     device: Device | None = field(default=None, metadata=ADDED_LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
-    """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
+    """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
+    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
+    convolutions and recurrent layers do."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield nothing, because the options cannot contradict each other."""
@@ -169,7 +175,10 @@ class RayEngine:
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
-    """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
+    """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
+    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
+    convolutions and recurrent layers do."""
     gpus_per_host: Annotated[float, Ge(0)] = 0.0
     """The number of GPUs that each Ray worker reserves. A fraction lets several workers share a GPU. With 0, the
     workers of a GPU run divide the GPUs among themselves. If a run on a cluster sets both this key and `hosts`, Ray
@@ -263,7 +272,10 @@ class AutoEngine:
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
     deterministic: bool = field(default=True, metadata=ADDED_LATER)
-    """Whether GPU training is reproducible. `false` allows nondeterministic kernels, TF32 and cuDNN's autotuner."""
+    """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
+    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
+    convolutions and recurrent layers do."""
     address: str | None = None
     """The Ray cluster to run on: `auto` (this machine's cluster) or host:port. With null, fedsim runs locally."""
     gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
@@ -279,6 +291,7 @@ class AutoEngine:
             hosts=self.hosts,
             device=self.device,
             deterministic=self.deterministic,
+            tf32=self.tf32,
             address=self.address or "local",
             gpus_per_host=self.gpus_per_host,
         )
@@ -324,9 +337,14 @@ def requires_deterministic_gpu_kernels(engine: Engine) -> bool:
     return isinstance(engine, FlowerEngine) or engine.deterministic
 
 
+def get_tf32(engine: Engine) -> bool | None:
+    """Return whether a GPU uses TF32 for all products or for none, or None for PyTorch's default."""
+    return None if isinstance(engine, FlowerEngine) else engine.tf32
+
+
 def to_serial_engine(engine: AutoEngine | MultiprocessEngine | RayEngine) -> SerialEngine:
     """Return a config for the serial (single-process) engine with the same nodes and device as another engine."""
-    return SerialEngine(nodes=engine.nodes, device=engine.device, deterministic=engine.deterministic)
+    return SerialEngine(nodes=engine.nodes, device=engine.device, deterministic=engine.deterministic, tf32=engine.tf32)
 
 
 @dataclass(frozen=True, kw_only=True)

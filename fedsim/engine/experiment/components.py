@@ -75,7 +75,7 @@ from fedsim.privacy.ledger import Ledger
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import build_run_catalog
-from fedsim.scenario.sections import get_requested_device, requires_deterministic_gpu_kernels
+from fedsim.scenario.sections import get_requested_device, get_tf32, requires_deterministic_gpu_kernels
 from fedsim.server import privacy
 from fedsim.server.base import ServerStrategy
 from fedsim.server.model import ServerModel
@@ -639,6 +639,7 @@ class Experiment:
             seed=self.scenario.seed,
             device=device or self.device,
             deterministic=requires_deterministic_gpu_kernels(self.scenario.engine),
+            tf32=get_tf32(self.scenario.engine),
             client_state=self.client_state,
             memory_folder=memory_folder,
             client_hooks=tuple(entry.hook for entry in self.hook_list.entries),

@@ -66,7 +66,9 @@ def choose_engine(
         busy = count_busy_hosts(experiment, trainer.clients_per_call if trainer.kernel_choice.prefers_groups else 1)
         hosts = max(nodes, min(hosts, busy, count_hosts_that_fit_ram(experiment)))
     serial = replace(to_serial_engine(asked), nodes=nodes)
-    processes = MultiprocessEngine(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
+    processes = MultiprocessEngine(
+        nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic, tf32=asked.tf32
+    )
     if experiment.scenario.client.timeout_s is not None and not is_main_thread():
         return (
             processes,

@@ -18,6 +18,7 @@ from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.migrations import (
     client_files,
+    gpu_precision,
     image_folders,
     image_targets,
     method_defaults,
@@ -59,6 +60,9 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         client_files.keep_names_in_groups,
         client_files.keep_plain_edges,
         image_folders.keep_folders_as_classes,
+    ],
+    12: [
+        gpu_precision.keep_gpu_precision,
     ],
 }
 """For the scenario, which a folder holds twice: in .run.json and in scenario.yaml."""

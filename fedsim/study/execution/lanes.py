@@ -19,7 +19,7 @@ from fedsim.data.traits import read_data_traits
 from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.scenario import Scenario, to_mapping
-from fedsim.scenario.sections import requires_deterministic_gpu_kernels
+from fedsim.scenario.sections import get_tf32, requires_deterministic_gpu_kernels
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.execution.forking import count_worker_processes
 from fedsim.study.execution.run_execution import JobsByIndex, resolve_local_device
@@ -66,7 +66,8 @@ def compute_batch_compatibility_key(scenario: Scenario) -> Hashable:
     settings = to_mapping(scenario)
     client = {key: value for key, value in settings["client"].items() if key not in ("lr", "lr_decay", "schedule")}
     sections = {key: settings.get(key) for key in ("data", "validation", "model", "task", "folder", "rounds")}
-    return repr((sorted(client.items()), sorted(sections.items(), key=lambda item: item[0]), device, deterministic))
+    numerics = device, deterministic, get_tf32(scenario.engine)
+    return repr((sorted(client.items()), sorted(sections.items(), key=lambda item: item[0]), numerics))
 
 
 def split_by_mkl_branch(jobs: JobsByIndex) -> dict[str | None, JobsByIndex]:
