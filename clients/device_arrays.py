@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from math import prod
 from typing import Any, cast
 
@@ -25,6 +26,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 from torch import Tensor
 
 from fedsim.core.column_blocks import BLOCK
+from fedsim.core.gpu_arrays import GpuArray
 
 Array = npt.NDArray[Any]
 """A NumPy array, or a `NumpyLikeGpuArray` that stands in for one."""
@@ -57,6 +59,14 @@ def get_gpu_tensor(array: object) -> Tensor | None:
 def upload_to_gpu(array: Array, device: torch.device) -> Tensor:
     """Copy a NumPy array to a GPU through pinned memory, which does not make the CPU wait for the GPU."""
     return _pin(array).to(device, non_blocking=True)
+
+
+def download_tensors(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the tensors on the CPU, which waits once for all of them."""
+    copies = [tensor.to("cpu", non_blocking=True) for tensor in tensors]
+    if any(tensor.is_cuda for tensor in tensors):
+        torch.cuda.current_stream().synchronize()
+    return copies
 
 
 def _pin(array: Array) -> Tensor:
@@ -132,7 +142,7 @@ def _are_bitwise_equal(left: Array, right: Array) -> bool:
     return all(np.array_equal(left[k : k + BLOCK], right[k : k + BLOCK]) for k in range(0, len(left), BLOCK))
 
 
-class NumpyLikeGpuArray(NDArrayOperatorsMixin):
+class NumpyLikeGpuArray(GpuArray, NDArrayOperatorsMixin):
     """A tensor on a GPU that supports NumPy's operators and functions, so that the same code runs on both devices."""
 
     __slots__ = ("tensor",)
@@ -177,9 +187,22 @@ class NumpyLikeGpuArray(NDArrayOperatorsMixin):
         """Return an array with the same elements in another shape."""
         return NumpyLikeGpuArray(self.tensor.reshape(*shape))
 
+    def ravel(self) -> NumpyLikeGpuArray:
+        """Return the elements as a vector."""
+        return self.reshape(-1)
+
+    @property
+    def T(self) -> NumpyLikeGpuArray:  # noqa: N802
+        """The transpose of a matrix."""
+        return NumpyLikeGpuArray(self.tensor.t())
+
     def copy(self) -> NumpyLikeGpuArray:
         """Return a contiguous copy on the same device."""
         return NumpyLikeGpuArray(self.tensor.clone(memory_format=torch.contiguous_format))
+
+    def __pow__(self, exponent: Any) -> Any:
+        # NumPy squares too, which is exact to the last bit where `pow` may not be.
+        return self * self if type(exponent) is int and exponent == 2 else np.power(self, exponent)
 
     def __len__(self) -> int:
         return len(self.tensor)
@@ -225,8 +248,8 @@ class NumpyLikeGpuArray(NDArrayOperatorsMixin):
         (out, *_) = options.get("out", (None,))
         function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
         if function is not None and not isinstance(out, np.ndarray):
-            *dtypes, _ = ufunc.resolve_dtypes((*map(_get_operand_dtype, inputs), None))
-            result = NumpyLikeGpuArray(function(*map(self.convert_operand_to_tensor, inputs, dtypes)))
+            dtypes = _resolve_dtypes(ufunc, *map(_get_operand_dtype, inputs))
+            result = NumpyLikeGpuArray(function(*self._convert_operands(ufunc, inputs, dtypes)))
         elif isinstance(out, NumpyLikeGpuArray):
             result = getattr(ufunc, method)(
                 *_copy_to_numpy(inputs), **_copy_to_numpy(options) | {"out": np.asarray(out)}
@@ -237,6 +260,14 @@ class NumpyLikeGpuArray(NDArrayOperatorsMixin):
             return result
         out[...] = result
         return out
+
+    def _convert_operands(self, ufunc: np.ufunc, inputs: Sequence[Any], dtypes: Sequence[Any]) -> list[Any]:
+        # A number then needs no tensor, which would be one more call. PyTorch divides by it only approximately.
+        if ufunc in (np.add, np.multiply) and dtypes[0].kind == "f":
+            for number, array in inputs, inputs[::-1]:
+                if isinstance(number, float):
+                    return [self.convert_operand_to_tensor(array, dtypes[0]), float(number)]
+        return [*map(self.convert_operand_to_tensor, inputs, dtypes)]
 
     def __array_function__(self, function: Any, types: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         result = _FUNCTIONS[function](self, *args, **kwargs) if function in _FUNCTIONS else NotImplemented
@@ -277,6 +308,11 @@ class NumpyLikeGpuArray(NDArrayOperatorsMixin):
         )
 
 
+@lru_cache(maxsize=None, typed=True)
+def _resolve_dtypes(ufunc: np.ufunc, *dtypes: Any) -> tuple[np.dtype[Any], ...]:
+    return ufunc.resolve_dtypes((*dtypes, None))[:-1]
+
+
 def _get_operand_dtype(value: Any) -> Any:
     """Return the dtype of an array, or the type of a Python number, for use in NumPy's type promotion."""
     if type(value) in (int, float):
@@ -306,6 +342,10 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
     np.negative: torch.neg,
     np.absolute: torch.abs,
     np.sqrt: torch.sqrt,
+    np.square: torch.square,
+    np.sign: torch.sign,
+    np.matmul: torch.matmul,
+    np.isnan: torch.isnan,
     np.floor: torch.floor,
     np.maximum: torch.maximum,
     np.minimum: torch.minimum,
@@ -358,6 +398,14 @@ def _create_zeros_on_gpu(like: NumpyLikeGpuArray, shape: Any, dtype: npt.DTypeLi
     return like.tensor.new_zeros(shape, dtype=_TORCH_DTYPES[np.dtype(dtype)])
 
 
+def _create_empty_like(like: NumpyLikeGpuArray, array: NumpyLikeGpuArray, *others: Any, **options: Any) -> Any:
+    return NotImplemented if others or options else torch.empty_like(array.tensor)
+
+
+def _compare_on_gpu(like: NumpyLikeGpuArray, one: Any, other: Any) -> bool:
+    return torch.equal(*_promote_to_common_dtype(like, (one, other)))
+
+
 def _create_arange_on_gpu(like: NumpyLikeGpuArray, stop: int) -> Tensor:
     return torch.arange(stop, device=like.tensor.device)
 
@@ -371,7 +419,9 @@ def _compute_max_on_gpu(
     return largest if initial is None else largest.clamp(min=initial)
 
 
-def _copy_into_gpu_array(like: NumpyLikeGpuArray, target: Any, source: Any) -> None:
+def _copy_into_gpu_array(like: NumpyLikeGpuArray, target: Any, source: Any, where: Any = None) -> None:
+    if where is not None:
+        source = np.where(where, source, target)
     if isinstance(target, np.ndarray) and target.flags.carray and target.dtype == source.dtype:
         # This downloads without a temporary array.
         torch.from_numpy(target).copy_(source.tensor)
@@ -391,11 +441,13 @@ def _compute_weighted_bincount(like: NumpyLikeGpuArray, bins: Any, weights: Any 
 def _compute_einsum(
     like: NumpyLikeGpuArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None
 ) -> Any:
-    """Implement two cases of `np.einsum` on a GPU, in float64: a weighted sum of rows, and row-wise dot products."""
+    """Implement three cases of `np.einsum` in float64: a weighted sum of rows, one dot product, and one per row."""
     dtypes = [_get_operand_dtype(operand) for operand in operands]
-    if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
+    if subscripts not in ("i,ij->j", "i,i->", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
         return NotImplemented
     left, right = map(like.convert_operand_to_tensor, operands, dtypes)
+    if subscripts == "i,i->":
+        return torch.dot(left.double(), right.double())
     columns = max(1, FLOAT64_CHUNK_BYTES // (8 * max(1, len(right))))
     parts = torch.split(right, columns, 1)
     if subscripts == "i,ij->j":
@@ -413,6 +465,8 @@ _FUNCTIONS: dict[Any, Callable[..., Any]] = {
     np.stack: _stack_on_gpu,
     np.broadcast_to: _broadcast_to,
     np.zeros: _create_zeros_on_gpu,
+    np.empty_like: _create_empty_like,
+    np.array_equal: _compare_on_gpu,
     np.arange: _create_arange_on_gpu,
     np.max: _compute_max_on_gpu,
     np.copyto: _copy_into_gpu_array,

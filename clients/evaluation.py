@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients import gpu
-from fedsim.clients.device_arrays import TrainingDevice
+from fedsim.clients.device_arrays import TrainingDevice, download_tensors
 from fedsim.clients.evaluation_batch_size import (
     CONVOLUTION_BATCH_SIZE,
     NATIVE_BATCH_SIZE,
@@ -52,7 +52,7 @@ from fedsim.core.text_plan import TextPlan
 from fedsim.data import Partitioned, QuadraticData
 from fedsim.data.label_scale import Conversion, get_label_scale
 from fedsim.models import Model
-from fedsim.models.modules import random_generators
+from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.activation_memory import estimate_activation_bytes_per_example
 from fedsim.models.modules.buffers import ModuleBuffers
 from fedsim.models.modules.building import build_model, build_parameter_layout, list_trainable_parameters
@@ -81,6 +81,8 @@ log = logging.getLogger(__name__)
 
 LARGE_BATCH_BYTES = 16 << 20
 """After a batch of this size, evaluation returns the freed memory to the system."""
+MAX_DOWNLOADED_OUTPUTS = 1 << 22
+"""If the test set has at most this many outputs, they leave a GPU together, and the CPU computes their metrics."""
 _TRIAL_SEED = 1
 _JOINED_OUTPUTS = 1 << 16
 """The native library evaluates consecutive test batches until they have about so many outputs."""
@@ -151,6 +153,7 @@ class Evaluator:
         self.data = data
         self._config = config
         self._seed = seed
+        self._is_on_worker = False
         self._batch_size = batch_size
         self._sized_for = sized_for or str(self._device)
         self._quadratic = None
@@ -362,6 +365,7 @@ class Evaluator:
         ScenarioError : an operation has no deterministic GPU implementation.
         PluginError : user code raised an error.
         """
+        self._is_on_worker = True
         try:
             with gpu.translate_gpu_errors("while evaluating"):
                 began = perf_counter()
@@ -513,7 +517,7 @@ class Evaluator:
         self, metrics: Sequence[TaskMetric], output: Tensor, y: Tensor, conversion: Conversion | None, first: int
     ) -> list[BatchStatistics]:
         """Measure a batch that begins at row `first` of the conversion."""
-        own = None if conversion is None else torch.tensor(conversion[first : first + len(y)], device=self._device)
+        own = None if conversion is None else torch.tensor(conversion[first : first + len(y)], device=y.device)
         return self._scorer.measure(metrics, output, y, own)
 
     def get_fine_tuning_trainer(self, work: LocalTrainingConfig) -> Trainer:
@@ -535,30 +539,44 @@ class Evaluator:
         For each batch, return the summed loss, the total weight of its examples, and the measurements of the metrics
         and the `further` ones. If the loss couples its examples, the outputs take the place of the first two.
         """
-        losses = []
-        outputs = []
+        metrics = (*self.metrics, *further)
+        parts = []
         measured = []
+        waiting: list[Tensor] = []
+        # `zip` would keep the previous outputs alive.
+        firsts = (number * self.batch_size for number in chunks)
         with self._load_model_for_evaluation(params) as is_independent:
             if self._token_scorer is not None:
                 scores = [self._token_scorer.score(self.metrics, *self._get_test_batch(number)) for number in chunks]
                 return EvaluationChunkResults(scores, is_independent())
-            # `zip` would keep the previous outputs alive.
-            firsts = (number * self.batch_size for number in chunks)
             for output, y, is_large in self._run_test_batches(chunks):
                 if self._loss.couples_examples:
-                    outputs.append(output.float().cpu().numpy().copy())
+                    parts.append(output.to(torch.float32, copy=True))
                 else:
                     counted = self._loss.compute_example_weights(y).double()
                     total = (self._loss.compute_per_example(output, y).double() * counted).sum()
-                    losses.append(torch.stack([total, counted.sum()]))
-                measured.append(
-                    self._measure((*self.metrics, *further), output, y, self._test_conversion, next(firsts))
-                )
+                    parts.append(torch.stack([total, counted.sum()]))
+                if self._is_measured_on_host(y):
+                    # A model may return a view of a tensor that it writes again.
+                    waiting += output.clone(), y
+                else:
+                    measured.append(self._measure(metrics, output, y, self._test_conversion, next(firsts)))
                 del output  # Free large logits before the next batch is computed.
                 if is_large:  # The small results can fragment the heap, which then grows with the test set.
                     release_freed_memory()
-            parts = outputs or torch.stack(losses).tolist()
-            return EvaluationChunkResults([*zip(parts, measured, strict=True)], is_independent())
+            downloaded = download_tensors([*parts, *waiting])
+            for output, y in zip(downloaded[len(parts) :: 2], downloaded[len(parts) + 1 :: 2], strict=True):
+                measured.append(self._measure(metrics, output, y, self._test_conversion, next(firsts)))
+            convert = Tensor.numpy if self._loss.couples_examples else Tensor.tolist
+            results = zip(map(convert, downloaded[: len(parts)]), measured, strict=True)
+            return EvaluationChunkResults([*results], is_independent())
+
+    def _is_measured_on_host(self, y: Tensor) -> bool:
+        """Whether batches are measured at the end. A metric would wait for each one, but a user's expects the GPU."""
+        if not y.is_cuda or not all(map(is_built_in, self.metrics)):
+            return False
+        width = prod(y.shape[1:]) * max(1, self._scorer.targets.num_classes)
+        return len(self._test) * width <= MAX_DOWNLOADED_OUTPUTS
 
     def _run_test_batches(self, chunks: range) -> Iterator[tuple[Tensor, Tensor, bool]]:
         """Yield `_run_test_batch` of each batch. The native library runs many in a row, which spares the caches."""
@@ -617,6 +635,8 @@ class Evaluator:
             self._load_model(list_trainable_parameters(self._module), values, buffers)
 
             def is_unchanged() -> bool:
+                if not self._is_on_worker:  # Nobody asks, and a GPU would have to answer.
+                    return True
                 if self._is_custom and random_generators.has_used_randomness_since_seeding(self._key, self._device):
                     return False
                 return self._module_buffers is None or not self._module_buffers.find_changed_buffers(buffers)
@@ -638,8 +658,8 @@ class Evaluator:
             random_generators.seed_global_generators(self._key, self._device)
         if self._module_buffers is not None:
             self._module_buffers.load(buffers)
-        for weight, value in zip(weights, values, strict=True):
-            weight.copy_(value)
+        if weights:
+            torch_private.foreach_copy_(list(weights), list(values))
         self._from_features = cached if cached is not None and cached.backbone.prepare() else None
 
 

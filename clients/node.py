@@ -2,8 +2,8 @@
 
 A *trial* is a task that runs ahead and stores nothing. A task's `offline` clients train but send nothing.
 
-On a GPU, the updates, stored vectors and running sums are GPU arrays with NumPy's interface. The code is the same, and
-only the finished sums are copied to the CPU.
+On a GPU, the updates, stored vectors and running sums are GPU arrays with NumPy's interface. The code is the same. The
+finished sums go where the model came from.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from fedsim.clients.update_validation import ClientTrainingOutcome, FaultInjecto
 from fedsim.core import ClientHooks, ClientSetup, Reply, Task
 from fedsim.core.aggregation_requests import DELTA, Vector
 from fedsim.core.contracts import Ids
+from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.core.messages import TRIAL_ROWS
 from fedsim.core.row_blocks import RowBlocks
 from fedsim.pipeline import run_clients
@@ -127,6 +128,7 @@ class Node:
 
     def prepare(self, task: Task, entries: Sequence[DeclaredHook] | None = None, **rounds: Any) -> PreparedTrainingTask:
         """Set up a task's training within the current round. The other arguments are those of `ClientHookRunner`."""
+        has_server_on_gpu = is_on_gpu(task.params) and not task.is_trial
         task = self._move_to_device(task)
         if task.is_trial:
             task = replace(task, sums={**task.sums, TRIAL_ROWS: RowBlocks(of=TRIAL_ROWS)}, offline=None)
@@ -144,7 +146,7 @@ class Node:
             zeroes_nonfinite=self.hooks.zeroes_nonfinite_updates or self.trainer.work.tolerates_nonfinite,
             trained_lanes=self.trained_lanes,
         )
-        return PreparedTrainingTask(self, task, delivery, hooks)
+        return PreparedTrainingTask(self, task, delivery, hooks, has_server_on_gpu)
 
     def _move_to_device(self, task: Task) -> Task:
         if not self.device.is_gpu:
@@ -270,6 +272,7 @@ class PreparedTrainingTask:
     task: Task
     delivery: UpdateValidatingTrainer
     hooks: ClientHookRunner
+    has_server_on_gpu: bool = False
     seconds: float = 0.0
     trained: Sequence[LaneResult] | None = None
     """The lanes that a trial of the task has trained."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import isfinite
 from time import perf_counter
@@ -25,6 +25,7 @@ from fedsim.core import Failure
 from fedsim.core.client_hooks import TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.errors import ScenarioError
+from fedsim.core.gpu_arrays import download, is_on_gpu
 from fedsim.core.messages import BATCH_OF_ONE_ADVICE
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import PluginError, format_error, locate_error_in_user_code
@@ -246,8 +247,10 @@ class UpdateValidatingTrainer:
         if nan_clients is not None:
             deltas[np.isin(lane.clients, nan_clients)] = np.nan
         # float64 holds the square of any float32, so a squared norm is finite if and only if the update is.
-        # From a GPU only one number per client is downloaded.
         squares = self.trainer.kernel_choice.sums.multiply_rows(deltas, deltas)
+        if is_on_gpu(squares):
+            squares, losses, buffers = download(squares, lane.losses, lane.buffers)
+            lane = replace(lane, losses=losses, buffers=buffers)
         square = float(squares.sum())
         if lane.buffers is not None or not isfinite(square):
             lane, squares = self._keep_finite_updates(lane, squares)

@@ -138,8 +138,11 @@ class KernelFactory:
                 return self._choose_native(sample, tokens=tokens, allows_python=False)
         if self.device.type == "cpu" and not tokens and not takes_whole_output(loss):
             choice = tune_convolutions(choice, self.work, module, shape)
-        if sample is None or choice.kernel == "quadratic":
+        if choice.kernel == "quadratic" or (sample is None and choice.is_sequential):
             return choice
+        if sample is None:
+            self.module.to(self.device)
+            sample = self._read_trial_batch()
         # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
         is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
         if is_standard and self.device.type == "cpu":

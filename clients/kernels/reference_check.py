@@ -1,7 +1,7 @@
 """Before training, check that the chosen fast implementation (kernel) agrees with a plain `torch.optim` loop.
 
 It must give the same update, the same buffers and, if it is the native kernel, the same evaluation.
-If it does not, a slower kernel is used. The check runs for custom models and custom losses. It trains on one batch of
+If it does not, a slower kernel is used. The check runs for batched kernels and for user code. It trains on one batch of
 real examples with SGD and weight decay, regardless of the scenario's optimizer. The kernels differ only in how they
 call the module, and Adam would magnify the rounding errors of gradients near zero.
 """
@@ -222,7 +222,7 @@ class KernelCorrectnessCheck:
             params = torch.cat([params, start])
         with restoring_module_tensors(self.module):
             result = self.build_kernel(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
-        buffers = start.expand(len(counts), -1) if result.buffers is None else torch.tensor(result.buffers)
+        buffers = start.expand(len(counts), -1) if result.buffers is None else torch.tensor(np.asarray(result.buffers))
         return [*map(_Result, torch.from_numpy(np.asarray(result.deltas)), buffers)]
 
     def _find_difference(self, actual: _Result, expected: _Result, nudged: _Result | None = None) -> str | None:

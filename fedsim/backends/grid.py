@@ -111,6 +111,9 @@ class NodeGrid(FlowerGridWithFixedNodes):
     `notice` reports long waits and lost worker processes.
     """
 
+    is_in_process: ClassVar[bool] = False
+    """Whether the nodes run in the server's process, and so can share its arrays on a GPU."""
+    server_device = "cpu"
     has_local_nodes: ClassVar[bool] = False
     """Whether the nodes are fedsim's own, so that tasks and replies need no Flower messages."""
     mkl_branch: str | None = None
@@ -195,6 +198,7 @@ class NodeGrid(FlowerGridWithFixedNodes):
         return {
             **self.describe_backend_settings(),
             "device": self.device,
+            **({"server_device": self.server_device} if self.device == "cuda" else {}),
             **({"chosen": self.choice_reason} if self.choice_reason else {}),
         }
 

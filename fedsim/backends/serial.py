@@ -23,6 +23,7 @@ class SerialGrid(NodeGrid):
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
     has_local_nodes: ClassVar[bool] = True
+    is_in_process: ClassVar[bool] = True
     num_hosts = 1
 
     def __init__(self, plan: HostSettings, data: ClientData, num_nodes: int) -> None:

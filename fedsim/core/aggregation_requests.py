@@ -24,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.column_blocks import add_vectors
+from fedsim.core.gpu_arrays import download, is_on_gpu
 from fedsim.core.sum_memory import allocate_sum
 from fedsim.core.unfinished_sums import DeferredSum, finish_sum
 
@@ -648,7 +649,7 @@ class SquaredNorms(_AggregationRequest):
         places = terms.positions["cohort"]
         deltas = terms.vectors[DELTA]
         fresh = self.fresh[places]
-        squares = fresh * fresh * (multiply(deltas, deltas) if terms.squares is None else terms.squares)
+        squares = fresh * fresh * np.asarray(multiply(deltas, deltas) if terms.squares is None else terms.squares)
         if self.stale is not None and DELTA in terms.memories:
             known, stored = terms.memories[DELTA]
             if len(known):
@@ -656,7 +657,7 @@ class SquaredNorms(_AggregationRequest):
                 rows = slice(None) if len(known) == len(deltas) else known
                 stale = self.stale[places[rows]]
                 both = terms.multiply_and_square or (lambda new, old: (multiply(new, old), multiply(old, old)))
-                products, stored_squares = both(deltas[rows], stored)
+                products, stored_squares = download(*both(deltas[rows], stored))
                 squares[rows] += stale * (2 * fresh[rows] * products + stale * stored_squares)
         # One client at a time, so that the rounding does not depend on the size of the batches.
         *_, result = accumulate(squares.tolist(), initial=0.0 if total is None else float(total[0]))
@@ -664,8 +665,9 @@ class SquaredNorms(_AggregationRequest):
 
 
 def compute_inner_products(left: _Rows, right: _Rows) -> Vector:
-    """Return the inner product of each pair of rows, in float64."""
-    return np.asarray(np.einsum("ij,ij->i", left, right, dtype=np.float64))
+    """Return the inner product of each pair of rows, in float64 and on their device."""
+    products: Vector = np.einsum("ij,ij->i", left, right, dtype=np.float64)
+    return products
 
 
 SumRequest = LinearSum | Dot | ClientRows | ClientDots
@@ -853,13 +855,17 @@ def combine_node_replies(
     for name, request in asked.items():
         shape = (shapes or {}).get(request.of)
         replies = [part[name] for part in parts if name in part]
-        if len(replies) == 1 < len(parts) and replies[0].flags.owndata:
-            # `add_sums_on_arrival` has done the work.
+        if len(replies) == 1 and isinstance(request, LinearSum) and _may_keep(replies[0]):
             total = replies[0]
         else:
             total = request.combine_replies(replies, size if shape is None else prod(shape), buffers)
         sums[name] = total if shape is None else total.reshape((*total.shape[:-1], *shape))
     return sums
+
+
+def _may_keep(total: Vector) -> bool:
+    """Whether a sum can be the result as it is. One in a host's shared memory is overwritten by its next reply."""
+    return is_on_gpu(total) or total.flags.owndata
 
 
 def join_partial_replies(reply: Vector, later: Vector) -> Vector:

@@ -1,6 +1,6 @@
 """Add up the nodes' large sums as they arrive, so that the driver holds one of them at a time.
 
-On a GPU, sums of any size are added, so that only their total is downloaded.
+On a GPU, sums of any size are added. Only their total is downloaded, and only if the server is elsewhere.
 
 With several processes, each node's sum is downloaded separately, because the sums must be added in the same order to
 give the same bits.
@@ -24,13 +24,12 @@ MAX_HELD_BYTES = 128 << 20
 def list_sums_to_add_on_arrival(tasks: Mapping[int, Task], size: int, *, on_gpu: bool = False) -> list[str]:
     """Return the names of the sums to add as they arrive, for a model of `size` parameters."""
     requests = next(iter(tasks.values())).sums if tasks else {}
-    saves_downloads = on_gpu and len(tasks) > 1
-    if not saves_downloads and 8 * size * len(requests) * len(tasks) <= MAX_HELD_BYTES:
+    if not on_gpu and 8 * size * len(requests) * len(tasks) <= MAX_HELD_BYTES:
         return []
     return [name for name, request in requests.items() if isinstance(request, LinearSum) and request.of != BUFFERS]
 
 
-def add_sums_on_arrival(replies: Iterable[Reply], names: list[str]) -> list[Reply]:
+def add_sums_on_arrival(replies: Iterable[Reply], names: list[str], *, stay_on_gpu: bool = False) -> list[Reply]:
     """Read the replies in node order. The first one gets the totals of the named sums, and the others lose them.
 
     `combine_node_replies` then returns the same bits as for the original replies.
@@ -54,5 +53,6 @@ def add_sums_on_arrival(replies: Iterable[Reply], names: list[str]) -> list[Repl
         kept.append(replace(reply, clients=reply.clients.copy(), sums=others, scalars=scalars, added_bytes=added_bytes))
         del reply  # Free the sums before the next ones are computed.
     if kept:
-        kept[0] = replace(kept[0], sums={name: finish_sum(totals[name]) for name in names} | dict(kept[0].sums))
+        finished = {name: totals[name] if stay_on_gpu else finish_sum(totals[name]) for name in names}
+        kept[0] = replace(kept[0], sums=finished | dict(kept[0].sums))
     return kept

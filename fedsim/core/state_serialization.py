@@ -21,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.contracts import ConstantDuringRun
+from fedsim.core.gpu_arrays import is_on_gpu
 
 T = TypeVar("T")
 Arrays = dict[str, npt.NDArray[Any]]
@@ -161,6 +162,8 @@ def _describe_state_structure(value: Any, prefix: str) -> Any:
         return "digits" if _exceeds_64_bit_integer(value) else "plain"
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         return "array" if isinstance(value, np.ndarray) else "number"
+    if is_on_gpu(value):
+        return "array"
     if _is_tensor(value):
         return ["tensor", [str(value.dtype).removeprefix("torch."), value.requires_grad]]
     detail = " of objects" if isinstance(value, np.ndarray) else ""

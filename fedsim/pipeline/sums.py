@@ -23,6 +23,7 @@ from fedsim.core.aggregation_requests import (
 )
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Ids
+from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.pipeline.protocols import TrainedLane
 from fedsim.pipeline.runner import ClientHookRunner
 from fedsim.plugins.errors import PluginError
@@ -119,6 +120,9 @@ class RunningSums:
                 sums[name] = self._totals[name]
                 continue
             size = prod(hooks.uploads[request.of]) if request.of in hooks.uploads else layout.size
+            if name in unfinished and is_on_gpu(task.params):
+                sums[name] = np.zeros(size, like=task.params)
+                continue
             sums[name] = request.build_node_reply(self._totals[name], size, layout.buffers.size)
         return clients, sums
 

@@ -158,7 +158,8 @@ class ServerStrategy(Strategy):
         self, state: ServerState, name_tensors: Callable[[Parameters], dict[str, Any]]
     ) -> tuple[dict[str, Any], Parameters]:
         """Return the arrays of params.npz, and the parameters that the run's checksum covers."""
-        return name_tensors(state.params), state.params
+        params = np.asarray(state.params)
+        return name_tensors(params), params
 
     def list_means_of_stored_client_vectors(
         self, state: ServerState, round: int

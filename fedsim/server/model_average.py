@@ -39,6 +39,6 @@ def move_average(
         # A buffer may start at infinity.
         np.copyto(average[columns], model[columns], where=np.isnan(average[columns]))
 
-    map_blocks(move, len(model))
+    map_blocks(move, len(model), like=average)
     for columns in integers:
         average[columns] = model[columns]

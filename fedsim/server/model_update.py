@@ -9,6 +9,7 @@ import numpy as np
 from fedsim.core import Layout, Rule
 from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import Parameters, Vector
+from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.optimizers.server import ServerStepInfo
 from fedsim.plugins.extension_point import copy_value_if_passed_to_plugin
 from fedsim.server.base import ServerState
@@ -49,7 +50,7 @@ def update_model(
         update = update - rule.server_weight_decay * params.astype(np.float64)
     model = np.empty_like(state.params)
     model[size:] = buffers
-    _take_step(params, np.asarray(update), rate, model[:size])
+    _take_step(params, update if is_on_gpu(update) else np.asarray(update), rate, model[:size])
     return replace(state, params=model, optimizer=optimizer)
 
 
@@ -63,4 +64,4 @@ def _take_step(params: Parameters, update: Vector, rate: float, out: Parameters)
         with np.errstate(over="ignore"):
             np.add(params[columns], step, out=out[columns])
 
-    map_blocks(move, len(params))
+    map_blocks(move, len(params), like=params)

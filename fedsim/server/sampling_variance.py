@@ -28,7 +28,8 @@ import numpy as np
 
 from fedsim.core import Population
 from fedsim.core.aggregation_requests import CORRECTION_PREFIX, SquaredNorms
-from fedsim.core.column_blocks import compute_dot
+from fedsim.core.column_blocks import compute_dot, start_dot
+from fedsim.core.gpu_arrays import download
 from fedsim.core.contracts import Ids, LinearSum, Vector
 from fedsim.core.update_form import UpdateForm, UpdateTerms, are_close, find_update_terms
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -207,10 +208,10 @@ class EstimateSamplingVariance(AggregationStep):
         squares = variance = float(round.step_sums[SQUARES][0])
         if self.form == "mean":
             total, factor = _get_total(round, asked.terms)
-            square = factor * factor * compute_dot(total, total)
-            product = (
-                factor * compute_dot(round.step_sums[TILTED], total) if asked.tilt is None else asked.tilt * square
-            )
+            tilted = start_dot(round.step_sums[TILTED], total) if asked.tilt is None else 0.0
+            square, tilted = map(float, download(start_dot(total, total), tilted))
+            square = factor * factor * square
+            product = factor * tilted if asked.tilt is None else asked.tilt * square
             variance += compute_dot(absence * c, c) * square / (weight * weight) - 2 * product / weight
             if asked.strata:
                 mean = factor / weight * total

@@ -20,10 +20,12 @@ from flwr.serverapp import Grid
 
 from fedsim.backends import flower_records
 from fedsim.backends.grid import NodeGrid, RoundWork
+from fedsim.clients.device_arrays import CPU
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.aggregation_requests import (
     CORRECTION_PREFIX,
     DELTA,
+    LinearSum,
     NodeRequest,
     Shapes,
     SumPlan,
@@ -121,6 +123,8 @@ class RuleStrategy(ServerStrategy):
         rescaling = () if learning_rates is None else (RescaleStoredUpdates(learning_rates),)
         reading = (ReadStoredRows(self._call_nodes, num_nodes),) if rule.stores_updates else ()
         self.steps = (*rescaling, *reading, AverageBuffers(), *steps)
+        self.device = CPU
+        """Where the model and the sums are. A state's vectors follow them, because they are computed from them."""
         self._grid: Grid | None = None
         self._round: ServerRound | None = None
         self._pool = VectorPool()
@@ -196,16 +200,20 @@ class RuleStrategy(ServerStrategy):
     def choose_participants(self, server_round: int, grid: NodeGrid) -> RoundWork:
         """Choose a round's participants and return their tasks. Only Flower's own engine needs them as messages."""
         self._remember_grid(grid)
-        return (
-            self.build_node_training_tasks(server_round)
-            if grid.has_local_nodes
-            else super().choose_participants(server_round, grid)
-        )
+        if not grid.has_local_nodes:
+            return super().choose_participants(server_round, grid)
+        tasks = self.build_node_training_tasks(server_round)
+        if not (tasks and self.device.is_gpu) or grid.is_in_process:
+            return tasks
+        params = np.asarray(next(iter(tasks.values())).params)
+        return {node: replace(task, params=params) for node, task in tasks.items()}
 
     def build_node_training_tasks(self, server_round: int) -> dict[int, Task]:
         """Choose a round's participants, and return each node's task: who trains, and which sums to return."""
         state = self.state
         assert state is not None, "`initialize_state` must be called first"
+        if self.device.is_gpu:
+            self.state = state = replace(state, params=self.device.move_array(state.params))
         cohort = self._add_context(state, self._choose_cohort(server_round))
         rate = self.server_lr_factor * self.rule.get_server_lr(server_round)
         round = ServerRound(
@@ -354,6 +362,8 @@ class RuleStrategy(ServerStrategy):
             sums = combine_node_replies(
                 [reply.sums for reply in received], plan.requests, size, self.num_buffer_values, self.upload_shapes
             )
+        if self.device.is_gpu:
+            sums = {name: self._move_sum(plan.requests[name], total) for name, total in sums.items()}
         rule_sums, correction_sums = plan.split_rule_and_correction_sums(sums)
         round.sums = self._add_server_terms_to_update_sums(rule_sums, round.invited, received)
         round.exact_sums = round.sums
@@ -363,6 +373,8 @@ class RuleStrategy(ServerStrategy):
         metrics = self._run_rule(round, correction_sums, size)
         for step in self.steps:
             step.after_rule(round)
+        if round.update is not None:
+            round.update = self.device.move_array(round.update)
         is_plugin = isinstance(self.rule.server_optimizer, PluginConfig)
         with seeding_global_generators(self.population.seed, server_round) if is_plugin else nullcontext():
             round.state = update_model(round.state, round.update, self.rule, round.rate, server_round, self.layout)
@@ -386,6 +398,9 @@ class RuleStrategy(ServerStrategy):
             messages=self._describe_messages(round.invited, round.instructions, round.requests, round.step_requests),
             reports=round.reports,
         )
+
+    def _move_sum(self, request: NodeRequest, total: Vector) -> Vector:
+        return self.device.move_array(total) if isinstance(request, LinearSum) else total
 
     def _run_rule(self, round: ServerRound, correction_sums: Sums, size: int) -> dict[str, float]:
         """Call `step` of the rule and of its correction, and return the metrics that they report."""

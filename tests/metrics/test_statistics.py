@@ -50,19 +50,20 @@ def test_exact_sum_does_not_depend_on_the_order(parts: list[dict[str, float]], r
 def test_the_variance_is_the_mean_squared_distance_to_the_mean(n: int, d: int, seed: int) -> None:
     deltas = np.random.default_rng(seed).normal(size=(n, d))
     expected = ((deltas - deltas.mean(0)) ** 2).sum() / n
-    found = compute_update_variance(n, float((deltas**2).sum()), deltas.mean(0))
+    found = compute_update_variance(n, float((deltas**2).sum()), float((deltas.mean(0) ** 2).sum()), deltas.shape[1])
     np.testing.assert_allclose(found, expected, rtol=1e-12, atol=1e-14 * (deltas**2).sum())
 
 
 @given(st.integers(1, 50), st.lists(st.floats(-1e6, 1e6), min_size=1, max_size=5))
 def test_equal_updates_have_no_variance_and_never_a_negative_one(n: int, delta: list[float]) -> None:
     deltas = np.tile(np.array(delta), (n, 1))
-    assert compute_update_variance(n, float((deltas**2).sum()), deltas.sum(0) / n) == 0.0
+    mean = deltas.sum(0) / n
+    assert compute_update_variance(n, float((deltas**2).sum()), float(mean @ mean), len(mean)) == 0.0
 
 
 def test_an_empty_cohort_has_no_variance() -> None:
-    assert compute_update_variance(0, 0.0, np.zeros(3)) == 0.0
+    assert compute_update_variance(0, 0.0, 0.0, 3) == 0.0
 
 
 def test_diverged_cohort_has_nan_variance() -> None:
-    assert np.isnan(compute_update_variance(2, np.inf, np.array([np.inf])))
+    assert np.isnan(compute_update_variance(2, np.inf, np.inf, 1))

@@ -388,7 +388,7 @@ class Experiment:
 
     def create_server_context(self, round: int, model: Parameters) -> ServerContext:
         """Return the server context of a round with this global model."""
-        return ServerContext(round, self.scenario.seed, self.trainer.layout, model, self.server_model)
+        return ServerContext(round, self.scenario.seed, self.trainer.layout, np.asarray(model), self.server_model)
 
     # The server
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.clients.training import Trainer
 from fedsim.engine.round.feature import RoundFeature, RunState
@@ -18,15 +19,17 @@ class AverageModels(RoundFeature):
     def __init__(self, loop: ServerLoop, window: int) -> None:
         self._loop = loop
         self._window = window
+        self._device = TrainingDevice(loop.grid.server_device)
         self._integers = tuple(_locate_integer_buffers(loop.experiment.trainer))
 
     def start(self, state: RunState[Any]) -> None:
         state.average = state.progress.server.params.copy()
 
     def after_step(self, record: ServerRecord) -> None:
-        average = self._loop.state.average
+        state = self._loop.state
         model = self._loop.progress.server.params
-        move_average(average, model, record.number, self._window, self._integers)
+        state.average = self._device.move_array(state.average)
+        move_average(state.average, model, record.number, self._window, self._integers)
 
 
 def _locate_integer_buffers(trainer: Trainer) -> Iterator[slice]:

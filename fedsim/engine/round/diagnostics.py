@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence, Set
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from time import perf_counter
@@ -13,6 +14,7 @@ import numpy as np
 
 from fedsim.core.aggregation_requests import DELTA
 from fedsim.core.contracts import Vector
+from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.engine.experiment.sampling_variance import mark_probe
 from fedsim.engine.round.feature import AnyRecord, RoundFeature, RunState
 from fedsim.engine.round.loop import AnyRoundLoop
@@ -54,7 +56,10 @@ class Probe(RoundFeature):
             return
         start = perf_counter()
         loop = self.loop
+        # The probe computes on the host, where a deep copy puts a GPU's arrays.
         server = loop.progress.server
+        if is_on_gpu(server.params):
+            server = deepcopy(server)
         compared = loop.progress.compared_rule_states
         scales = None
         if isinstance(loop.strategy, RuleStrategy):
@@ -75,7 +80,7 @@ class Probe(RoundFeature):
         record.values |= self._values
         if self._measure_error is not None:
             update = record.outcome.update
-            error = self._measure_error(np.zeros(self.probe.num_parameters) if update is None else update)
+            error = self._measure_error(np.zeros(self.probe.num_parameters) if update is None else np.asarray(update))
             record.values.setdefault("probe_update_error", error)
 
     def summarize(self) -> Summary:
@@ -146,7 +151,8 @@ class CustomMetrics(RoundFeature):
         round = Round(record.number, record.outcome.cohort.clients, record.values)
         if isinstance(self.loop, ServerLoop):
             assert isinstance(record.outcome, RoundResult)
-            round = replace(round, params=self.loop.trained_params, update=record.outcome.update)
+            update = None if record.outcome.update is None else np.asarray(record.outcome.update)
+            round = replace(round, params=np.asarray(self.loop.trained_params), update=update)
         record.values |= dict(self._measure(round))
 
     def _measure(self, round: Round) -> Iterator[tuple[str, float]]:

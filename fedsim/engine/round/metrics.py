@@ -5,7 +5,7 @@ Nothing here draws random numbers or affects training.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import isnan, sqrt
 from sys import float_info
@@ -16,7 +16,8 @@ import numpy.typing as npt
 
 from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX, NO_EXAMPLES
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
-from fedsim.core.column_blocks import compute_dot
+from fedsim.core.column_blocks import compute_dot, start_dot
+from fedsim.core.gpu_arrays import download
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.rng import Mask
 from fedsim.core.update_age import compute_update_ages, read_max_update_age
@@ -64,11 +65,16 @@ def compute_round_metrics(
     """Return the metrics of one training round."""
     statistics = outcome.cohort.statistics
     clients = statistics.get("clients", 0.0)
+    params_square, update_square, mean_square = download(
+        # In float32, the squares overflow long before the parameters do.
+        start_dot(params, params, lambda block: block.astype(np.float64)),
+        0.0 if outcome.update is None else start_dot(outcome.update, outcome.update),
+        _square_mean_update(outcome, clients) if clients and outcome.cohort_sum is not None else 0.0,
+    )
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
-        # In float32, the squares overflow long before the parameters do.
-        "params_norm": sqrt(compute_dot(params, params, lambda block: block.astype(np.float64))),
-        "update_norm": 0.0 if outcome.update is None else sqrt(compute_squared_norm(outcome.update)),
+        "params_norm": sqrt(params_square),
+        "update_norm": sqrt(update_square),
     }
     if outcome.coefficients is not None:  # Only a rule that is linear in the clients' updates has coefficients.
         values["objective_tv"] = totals.compute_client_weight_tv_distance(population.weights)
@@ -79,7 +85,7 @@ def compute_round_metrics(
             values["train_loss"] = statistics["loss"] / clients
         values |= average_custom_metrics(statistics)
         if outcome.cohort_sum is not None:
-            values["update_variance"] = measure_update_variance(outcome, clients)
+            values["update_variance"] = measure_update_variance(outcome, clients, float(mean_square))
     values |= traffic
     values["messages"] = 2.0 * len(outcome.replies)  # One task and one reply per node.
     # The model is sent once per node, regardless of how many of its clients train.
@@ -314,31 +320,37 @@ def compute_squared_norm(vector: npt.NDArray[np.float64]) -> float:
     return compute_dot(vector, vector)
 
 
-def measure_update_variance(outcome: RoundResult, count: float) -> float:
-    """Return the variance of the `count` updates of a round whose `cohort_sum` is known."""
+def _square_mean_update(outcome: RoundResult, count: float) -> Any:
     assert outcome.cohort_sum is not None
 
     def to_mean(block: Vector) -> Vector:
         return (block if outcome.cohort_factor == 1 else block * outcome.cohort_factor) / count
 
-    return compute_update_variance(count, outcome.cohort.statistics["delta_square"], outcome.cohort_sum, to_mean)
+    return start_dot(outcome.cohort_sum, outcome.cohort_sum, to_mean)
 
 
-def compute_update_variance(
-    count: float, square_norms: float, mean: Vector, transform: Callable[[Vector], Vector] = np.asarray
-) -> float:
-    """Return the variance of the clients' updates from their number, their summed squared norms and their mean (d,).
+def measure_update_variance(outcome: RoundResult, count: float, mean_square: float | None = None) -> float:
+    """Return the variance of the `count` updates of a round whose `cohort_sum` is known."""
+    assert outcome.cohort_sum is not None
+    if mean_square is None:
+        mean_square = float(_square_mean_update(outcome, count))
+    squares = outcome.cohort.statistics["delta_square"]
+    return compute_update_variance(count, squares, mean_square, len(outcome.cohort_sum))
+
+
+def compute_update_variance(count: float, square_norms: float, square_of_mean: float, size: int) -> float:
+    """Return the variance of updates of some size, from their number, their summed squares and their mean's square.
 
     For n updates delta_i, the variance (1/n) sum_i ||delta_i - mean||^2 equals sum_i ||delta_i||^2 / n - ||mean||^2.
     The two terms cancel when the updates agree, so a result below the rounding error of these sums is reported as 0.
-    The variance of no updates is 0. An elementwise `transform` is applied to `mean` first.
+    The variance of no updates is 0.
 
-    >>> compute_update_variance(2, 0.0 + 4.0, np.array([1.0]))
+    >>> compute_update_variance(2, 0.0 + 4.0, 1.0, size=1)
     1.0
     """
     if count == 0:
         return 0.0
     mean_square = square_norms / count
-    variance = mean_square - compute_dot(mean, mean, transform)
-    noise = (8 + count + len(mean) ** 0.5) * float_info.epsilon * mean_square
+    variance = mean_square - square_of_mean
+    noise = (8 + count + size**0.5) * float_info.epsilon * mean_square
     return float(variance) if not variance <= noise else 0.0  # `not <=` preserves NaN, unlike `>`.

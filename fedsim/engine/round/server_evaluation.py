@@ -45,8 +45,10 @@ class ServerEvaluation:
         # The clients' state changes in the next round too, so the nodes evaluate now.
         began = perf_counter()
         from_nodes = loop.score_clients(round, shared_models)
-        server = experiment.create_server_context(round, scored.params)
-        from_hooks = self._metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
+        from_hooks = {}
+        if experiment.evaluation_hooks:
+            server = experiment.create_server_context(round, scored.params)
+            from_hooks = self._metrics.run_hooks(experiment.evaluation_hooks, server, experiment.data.test)
         earlier_s = perf_counter() - began
 
         def evaluate() -> Evaluation:

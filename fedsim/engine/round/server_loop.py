@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import isfinite
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.backends.grid import CollectedReplies, RoundWork
-from fedsim.core.column_blocks import map_blocks
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.round.feature import RoundRecord
@@ -50,6 +50,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     strategy: ServerStrategy
     evaluation_executor: Executor | None = None
     _rule_metrics: Mapping[str, float] = field(default_factory=dict)
+    _is_finite: bool = True
 
     def create_initial_progress(self) -> TrainingState:
         # If each of several models is initialized separately, this is the first model's number.
@@ -61,6 +62,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
 
     def restore_strategy_state(self, progress: TrainingState) -> None:
         self.strategy.state = progress.server
+        self._is_finite = bool(np.isfinite(self.trained_params).all())
         self.environment.account.history = progress.totals.message_history
 
     def choose_participants(self, round: int) -> RoundWork:
@@ -90,6 +92,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         rule = self.experiment.scenario.strategy
         population = self.experiment.population
         values = compute_round_metrics(outcome, totals, traffic, attendance, rule, population, self.trained_params)
+        self._is_finite = isfinite(values["params_norm"])
         return replace(self.progress, round=round, server=server, totals=totals), values
 
     @property
@@ -107,8 +110,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
 
     def is_model_finite(self) -> bool:
         # Buffers are means of finite values, unless they still hold their start, which may be infinite.
-        params = self.progress.server.params[: self.experiment.trainer.layout.size]
-        return all(map_blocks(lambda columns: np.isfinite(params[columns]).all(), len(params)))
+        return self._is_finite
 
     def build_per_client_metrics(
         self, round: int, completed: CompletedRound[RoundResult]

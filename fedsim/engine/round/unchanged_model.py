@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedsim.core.contracts import Parameters
+from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.feature import AnyRecord, RoundFeature
@@ -42,8 +43,9 @@ def find_server_pause(
     """Return why a round changed neither the global nor a personal model, or None if it changed one."""
     size = experiment.trainer.layout.size
     round = outcome.cohort.round
-    # Most rounds change the last bias, which saves a pass over the model.
-    if (size and before[size - 1] != after[size - 1]) or not np.array_equal(before[:size], after[:size]):
+    # Most rounds change the last bias, which saves a CPU a pass over the model.
+    has_new_bias = size and not is_on_gpu(after) and before[size - 1] != after[size - 1]
+    if has_new_bias or not np.array_equal(before[:size], after[:size]):
         return None
     if any(report.patch_rank for report in outcome.reports.values()):
         return None

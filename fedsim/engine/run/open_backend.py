@@ -16,7 +16,9 @@ from fedsim.clients import gpu, mkl, reproducible_numerics
 from fedsim.core import PeerRule
 from fedsim.core.idle_cores import using_idle_cores
 from fedsim.core.run_files import RAY_LOG
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.server_device import open_server_device
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import PRETRAINED_FLOPS, choose_engine
 from fedsim.engine.run.gpu_hosts import (
@@ -104,7 +106,8 @@ def open_training_backend(
         report_idle_gpus(experiment, grid, notice or ignore_status_message)
         grid.choice_reason = reason
         grid.predicted_memory = footprint
-        with using_idle_cores(count_cores_of_local_hosts(grid)):
+        with using_idle_cores(count_cores_of_local_hosts(grid)), open_server_device(experiment) as device:
+            grid.server_device = device
             yield grid
 
 
@@ -298,8 +301,11 @@ def create_training_loop(
         peers = experiment.create_gossip_strategy(environment)
         return GossipLoop(experiment=experiment, environment=environment, strategy=peers, **common)
     from fedsim.engine.round.server_loop import ServerLoop
+    from fedsim.server.strategy import RuleStrategy
 
     strategy = experiment.create_server_strategy(environment)
+    if isinstance(strategy, RuleStrategy):
+        strategy.device = TrainingDevice(common["grid"].server_device)
     return ServerLoop(
         experiment=experiment,
         environment=environment,
@@ -334,4 +340,5 @@ def wrap_in_multi_round_backend(experiment: Experiment, strategy: ServerStrategy
 
     block_grid = MultiRoundBackend(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
     block_grid.device = grid.device
+    block_grid.server_device = grid.server_device
     return block_grid

@@ -141,6 +141,9 @@ class ModuleBuffers:
         ]
         self.sizes = {name: tensor.numel() for name, _, _, tensor in _find_model_buffers(module, mode)}
         self.size = sum(self.sizes.values())
+        # Each batch normalization has such a counter, and converting them one by one would take most of the calls.
+        self._counters = [k for k, (_, _, tensor, _) in enumerate(self._stored) if _is_counter(tensor)]
+        self._initial_counts = _join([self._stored[k][3] for k in self._counters]) if self._counters else None
 
     @classmethod
     def from_module(cls, module: nn.Module, mode: str) -> ModuleBuffers | None:
@@ -149,15 +152,27 @@ class ModuleBuffers:
 
     def read(self) -> Tensor:
         """Return the current values of the module's buffers as one flat float32 vector."""
-        parts = []
+        parts = self.list_tensors()
+        counters = [k for k in self._counters if _is_counter(parts[k])]
+        encoded = {}
+        if self._initial_counts is not None and counters == self._counters:
+            counts = _encode_buffer(_join([parts[k] for k in counters]), self._initial_counts)
+            encoded = dict(zip(counters, counts.unbind(), strict=True))
+        for k, (_, _, _, initial) in enumerate(self._stored):
+            parts[k] = encoded[k] if k in encoded else _encode_buffer(parts[k], initial)
+        return _join(parts) if parts else torch.zeros(0)
+
+    def list_tensors(self) -> list[Tensor]:
+        """Return the buffers that the flat vector holds."""
+        tensors = []
         for layer, key, _, initial in self._stored:
             current = torch_private.get_buffers(layer)[key]
             if current is None or current.shape != initial.shape:
                 raise ValueError(
                     f"the module replaced its buffer {key} with a tensor of another shape; a buffer must keep its shape"
                 )
-            parts.append(_encode_buffer(current.detach(), initial).reshape(-1))
-        return torch.cat(parts) if parts else torch.zeros(0)
+            tensors.append(current.detach() if current.requires_grad else current)
+        return tensors
 
     def decode(self, index: int, rows: Tensor) -> Tensor:
         """Convert a module buffer, such as a BatchNorm mean, from flat float32 values back to its shape and dtype.
@@ -194,14 +209,32 @@ class ModuleBuffers:
         """Set the module's buffers from a flat vector. Buffers that are not in the vector get their initial values."""
         parts = torch.split(vector, [initial.numel() for _, _, _, initial in self._stored])
         with torch.no_grad():
-            for (layer, key, tensor, initial), part in zip(self._stored, parts, strict=True):
+            floats = []
+            for k, ((layer, key, tensor, initial), part) in enumerate(zip(self._stored, parts, strict=True)):
                 torch_private.get_buffers(layer)[key] = tensor  # The module may have replaced the tensor.
-                tensor.copy_(_decode_buffer(part.view(initial.shape), initial))
+                if tensor.dtype == torch.float32:
+                    floats.append((tensor, part if initial.ndim == 1 else part.view(initial.shape)))
+                elif k not in self._counters:
+                    tensor.copy_(_decode_buffer(part.view(initial.shape), initial))
+            if floats:
+                torch_private.foreach_copy_(*zip(*floats, strict=True))
+            if self._initial_counts is not None:
+                counts = _decode_buffer(torch.cat([parts[k] for k in self._counters]), self._initial_counts)
+                torch_private.foreach_copy_([self._stored[k][2] for k in self._counters], counts.unbind())
             for index, (layer, key, tensor, initial, version) in enumerate(self._others):
                 if torch_private.get_buffers(layer)[key] is not tensor or torch_private.get_version(tensor) != version:
                     torch_private.get_buffers(layer)[key] = tensor
                     tensor.copy_(initial)
                     self._others[index] = (layer, key, tensor, initial, torch_private.get_version(tensor))
+
+
+def _is_counter(tensor: Tensor) -> bool:
+    return tensor.dtype == torch.int64 and not tensor.ndim
+
+
+def _join(tensors: Sequence[Tensor]) -> Tensor:
+    flat = torch_private.flatten_tensors(tensors)
+    return flat.clone() if len(tensors) == 1 else flat
 
 
 def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:

@@ -1,11 +1,11 @@
-"""`torch.func.vmap` without its warning about layers that it runs in a loop, on which a user cannot act."""
+"""`torch.func.vmap` as fedsim calls it: outside inference mode, and without a warning on which a user cannot act."""
 
 from __future__ import annotations
 
 import re
 import warnings
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
@@ -14,7 +14,7 @@ _FILTER = ("ignore", re.compile("There is a performance drop"), UserWarning, Non
 
 
 def quiet_vmap(function: Callable[..., Any], in_dims: Any = 0) -> Callable[..., Any]:
-    """Return the vectorized function. The warning is ignored only while it runs."""
+    """Return the vectorized function. The warning about layers that run in a loop is ignored only while it runs."""
     batched = torch.func.vmap(function, in_dims)
 
     def call(*arguments: Any) -> Any:
@@ -22,7 +22,9 @@ def quiet_vmap(function: Callable[..., Any], in_dims: Any = 0) -> Callable[..., 
         filters: Any = warnings.filters
         filters.insert(0, _FILTER)
         try:
-            return batched(*arguments)
+            # Before PyTorch 2.12, `torch.func.grad` returns zeros in inference mode.
+            with torch.inference_mode(False) if torch.is_inference_mode_enabled() else nullcontext():
+                return batched(*arguments)
         finally:
             # The user's code may have reset the filters.
             with suppress(ValueError):
