@@ -27,7 +27,13 @@ from fedsim.clients.kernels.data_loading import (
     may_apply_random_transforms,
 )
 from fedsim.clients.kernels.factory import KernelFactory
-from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory, has_convolutions
+from fedsim.clients.kernels.graphs.kernel import GraphKernel
+from fedsim.clients.kernels.kernel_selection import (
+    LANE_BYTES,
+    KernelChoice,
+    count_clients_fitting_in_memory,
+    has_convolutions,
+)
 from fedsim.clients.kernels.lanes.batching import ClientsToLanesSplitter
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
 from fedsim.clients.kernels.quadratic import QuadraticKernel
@@ -64,6 +70,7 @@ from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.models.modules.trial_run import trial_run
 from fedsim.models.modules.weight_files import load_client_weights
+from fedsim.optimizers import create_optimizer
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
 from fedsim.task import Loss, choose_default_loss
@@ -74,6 +81,8 @@ from fedsim.task.whole_output import takes_whole_output
 
 _GROUP_BYTES = 1 << 22
 """If clients train one at a time, the total size of the updates that are collected before they are summed."""
+_GPU_VECTORS_PER_CLIENT = 6
+"""On a GPU, `client.lane_bytes` limits that group. A client has its update, stored vectors, and their copies."""
 
 
 def check_update_clipping(bound: float | None, layout: Layout) -> None:
@@ -184,7 +193,11 @@ class Trainer:
         self.library_problem = factory.library_problem
         """Why this process lacks the native library, if only that keeps it from training."""
         # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
-        fitting = count_clients_fitting_in_memory(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
+        budget = _GROUP_BYTES
+        if self._device.type == "cuda":
+            vectors = _GPU_VECTORS_PER_CLIENT + create_optimizer(work).num_state_vectors
+            budget = (work.lane_bytes or LANE_BYTES["cuda"]) // vectors
+        fitting = count_clients_fitting_in_memory(budget, 4 * (self.layout.size + self.layout.buffers.read_only))
         self.clients_per_call = fitting if self.kernel_choice.is_sequential else self.kernel_choice.lane_size
         plain = self._module_buffers is None and not config.find_paused_tensors(self.layout, 1)
         self.lane_splitter = (
@@ -239,6 +252,10 @@ class Trainer:
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
         choice = self.kernel_choice
+        if isinstance(kernel := self._kernel, GraphKernel):
+            choice = replace(choice, lane_size=len(kernel.slots) or kernel.max_slots)
+            if kernel.obstacle is not None:
+                choice = KernelChoice("sequential", 1, f"no graphs, because {kernel.obstacle}")
         clients = "one client" if choice.lane_size == 1 else f"up to {choice.lane_size} clients"
         return f"{choice.kernel}, trains {clients} at a time on {self._device} ({choice.reason})"
 
@@ -361,7 +378,7 @@ class Trainer:
             trainer = self._full_batch_trainer if batch_round is None else self._one_batch_trainer
             # Copy, because the next lane overwrites this lane's arrays.
             return np.concatenate(
-                [lane.losses.copy() for lane in trainer.train_lanes(params, clients, batch_round or 1)]
+                [np.array(lane.losses) for lane in trainer.train_lanes(params, clients, batch_round or 1)]
             )
         assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)

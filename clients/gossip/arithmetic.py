@@ -23,6 +23,7 @@ from fedsim.clients.device_arrays import (
 )
 from fedsim.clients.kernels.native.library import find_library_problem
 from fedsim.clients.kernels.native.sums import write_weighted_sum
+from fedsim.clients.kernels.tensor_list import TensorList
 from fedsim.core.contracts import Vector
 from fedsim.strategies import gossip
 from fedsim.strategies.peers.model_averaging import (
@@ -118,16 +119,18 @@ class GpuArithmetic(Arithmetic):
     ) -> tuple[Models, AveragingVarianceStatistics]:
         found = AveragingVarianceStatistics.allocate(len(rows), len(self.tensors.slices))
         out = torch.empty((len(rows), self.tensors.size), dtype=torch.float32, device=self.device.device)
+        # Averaging twice is cheaper than keeping the averages, or than waiting for each one's variances.
+        moments = self._download([self._measure_model(self._average(row)) for row in rows], len(rows))
         for k, row in enumerate(rows):
             xbar = self._average(row)
-            moments = self._download([self._measure_model(xbar)], 1)
-            mean = moments.means[0]
-            variance = moments.variances[0]
+            mean = moments.means[k]
+            variance = moments.variances[k]
             s2 = np.einsum("i,il->l", row.variance_weights, row.variances)
             rescaled, found.vanished[k] = find_rescaled(mean, variance, s2, np.array(row.is_one_model))
             factor = np.sqrt(np.divide(s2, variance, out=np.ones(len(s2)), where=rescaled))
-            for t in np.flatnonzero(rescaled & correct):
-                xbar[self.tensors.slices[t]].sub_(mean[t]).mul_(factor[t]).add_(mean[t])
+            if len(chosen := np.flatnonzero(rescaled & correct)):
+                parts = TensorList([xbar[self.tensors.slices[t]] for t in chosen])
+                parts.sub_(mean[chosen].tolist()).mul_(factor[chosen].tolist()).add_(mean[chosen].tolist())
             found.factors[k] = factor
             found.variance_before[k] = variance
             found.variance_after[k] = np.where(rescaled & correct, s2, variance)

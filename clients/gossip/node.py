@@ -234,7 +234,11 @@ class GossipNode(Node):
             for client, part in zip(rows.clients.tolist(), entries, strict=True)
         ]
         found = AveragingVarianceStatistics.allocate(len(merges), len(self.tensors.names))
-        for block in self.tensors.split_for_cache(len(merges)):
+        blocks = self.tensors.split_for_cache(len(merges))
+        if isinstance(self.arithmetic, GpuArithmetic):
+            step = self.trainer.clients_per_call
+            blocks = [slice(first, first + step) for first in range(0, len(merges), step)]
+        for block in blocks:
             found.set_rows(block, self._merge_and_store(round, rows.clients[block], merges[block]))
         variances: dict[str, Any] = {VARIANCES: found.variance_after}
         store.write_arrays(rows.clients, variances)

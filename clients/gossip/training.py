@@ -65,7 +65,7 @@ class OwnModelTraining:
     def _split(self) -> list[slice]:
         """On a GPU, load only the models of one lane at a time."""
         count = len(self.arrays["clients"])
-        step = self.node.trainer.kernel_choice.lane_size if self.arithmetic.device.is_gpu else count
+        step = self.node.trainer.clients_per_call if self.arithmetic.device.is_gpu else count
         return [slice(first, first + step) for first in range(0, count, step)]
 
     def _prepare_batch(self, rows: slice) -> PreparedTrainingTask:

@@ -30,7 +30,7 @@ class LaneResult:
     """The results of local training for a group of clients that trained together (a lane).
 
     Each array has one row per client. The next local training may overwrite the updates (`deltas`) and the optimizer
-    states, so copy them if you need them longer.
+    states, so copy them if you need them longer. A GPU's losses and buffers stay there until the updates are validated.
 
     Attributes
     ----------

@@ -12,17 +12,17 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.batches import Batches, count_processed_examples
+from fedsim.clients.batches import count_processed_examples
 from fedsim.clients.feature_cache import Entry, FeatureCache, compute_features, find_cacheable_backbone
 from fedsim.clients.kernels.base import LaneResult
+from fedsim.clients.kernels.client_group import ClientGroup
 from fedsim.clients.kernels.data_loading import copy_to_tensor
 from fedsim.clients.kernels.kernel_selection import KernelChoice
-from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters
 from fedsim.clients.kernels.step_hooks.runner import LaneHooks
 from fedsim.core import ClientData, LocalTrainingConfig
-from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
+from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.data.fixed_examples import read_fixed_examples
 from fedsim.models import Model
@@ -133,15 +133,8 @@ class CachedFeaturesKernel(SequentialKernel):
         return train(params, clients, round, optimizer_state, adjustments)
 
     def _train_client(
-        self,
-        stacked: StackedClientParameters,
-        clients: Ids,
-        batches: Batches,
-        row: int,
-        update: OptimizerStepSettings,
-        on_step: StepHook | None,
-        hooks: LaneHooks | None,
+        self, stacked: StackedClientParameters, group: ClientGroup, row: int, hooks: LaneHooks | None
     ) -> Tensor:
-        has_features = self._features.has_features(int(clients[row]))
+        has_features = self._features.has_features(int(group.clients[row]))
         train = super()._train_client if has_features else self._whole._train_client
-        return train(stacked, clients, batches, row, update, on_step, hooks)
+        return train(stacked, group, row, hooks)

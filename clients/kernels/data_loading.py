@@ -181,6 +181,7 @@ class OnDeviceExampleSource:
         self.targets = TargetSpec.from_data(data)
         self._x = _move_dataset(data.x, device)
         self._y = _move_dataset(data.y, device)
+        self.is_on_gpu = device.type != "cpu"
         self._order = data.order
         self._offsets = data.offsets
         self._divisor = data.divisor
@@ -217,6 +218,7 @@ class OnDeviceExampleSource:
 
 _GATHER_BYTES = 1 << 22
 """The bytes of features to gather in one call: enough to make calls rare, and few enough to stay in the cache."""
+_GPU_GATHER_BYTES = 1 << 27
 
 
 @dataclass(frozen=True)
@@ -299,6 +301,16 @@ def load_all_steps(
     return examples
 
 
+def load_small_group(
+    source: ExampleSource, clients: Ids, batches: Batches, augment: TrainingImageAugmenter | None
+) -> tuple[Tensor, Tensor] | None:
+    """Do `load_all_steps` for a whole group if the data are on the device and the copy is small. That saves calls."""
+    size = batches.positions.size * source.bytes_per_example
+    if not isinstance(source, OnDeviceExampleSource) or not 0 < size <= _GPU_GATHER_BYTES:
+        return None
+    return load_all_steps(source, clients, batches, slice(0, len(clients)), augment)
+
+
 def load_client_examples(
     source: ExampleSource,
     client: int,
@@ -359,7 +371,8 @@ def _group_steps_into_data_loading_ranges(source: ExampleSource, steps: int, exa
 
     For a lazily loaded dataset, each range is a single step.
     """
-    chunk = 1 if _is_lazy_dataset(source) else max(1, _GATHER_BYTES // max(1, examples * source.bytes_per_example))
+    budget = _GPU_GATHER_BYTES if isinstance(source, OnDeviceExampleSource) and source.is_on_gpu else _GATHER_BYTES
+    chunk = 1 if _is_lazy_dataset(source) else max(1, budget // max(1, examples * source.bytes_per_example))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 

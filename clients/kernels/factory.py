@@ -19,6 +19,7 @@ from fedsim.clients.kernels.convnets.tuned_sequential import OptimizedConvSequen
 from fedsim.clients.kernels.custom_model_check import CustomModelCheckResult, check_custom_model
 from fedsim.clients.kernels.data_loading import create_example_source
 from fedsim.clients.kernels.fast_dropout import gains_from_fast_dropout
+from fedsim.clients.kernels.graphs.kernel import MAX_SLOTS, GraphKernel
 from fedsim.clients.kernels.kernel_selection import KernelChoice, choose_kernel, tune_convolutions
 from fedsim.clients.kernels.lanes.dense_layers import build_mlp_stepper
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
@@ -83,10 +84,17 @@ class KernelFactory:
                 self.config, self.module, self.data, self.work, choice, lambda: self._read_trial_batch()[0]
             )
         if self.features is None:
-            return self._add_fast_dropout(self._add_text_plan(choice))
+            return self._add_graphs(self._add_fast_dropout(self._add_text_plan(choice)))
         kernel = "sequential" if choice.tuning is None else choice.kernel
         reason = f"{prod(self.features.backbone.feature_shape)} cached features of a frozen backbone per example"
         return KernelChoice(kernel, 1, reason, choice.uses_backward, tuning=choice.tuning)
+
+    def _add_graphs(self, choice: KernelChoice) -> KernelChoice:
+        if self.device.type != "cuda" or choice.kernel != "sequential" or self.work.kernel != "graphs":
+            return choice
+        if choice.text is not None and choice.text.obstacle is None:
+            return replace(choice, reason=f"no graphs, because the texts decide the shapes; {choice.reason}")
+        return replace(choice, kernel="graphs")
 
     def _add_text_plan(self, choice: KernelChoice) -> KernelChoice:
         plan = plan_text(self.config, self.work, self.module, self.data, self.loss)
@@ -147,7 +155,7 @@ class KernelFactory:
         is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
         if is_standard and self.device.type == "cpu":
             return choice
-        if self.device.type == "cuda" and check is not None and check.is_stateful:
+        if self.device.type == "cuda" and check is not None and check.is_stateful and self.work.kernel != "graphs":
             from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
 
             choice = choose_stateful_lanes(choice, config, self.work, module, loss, *sample)
@@ -219,6 +227,8 @@ class KernelFactory:
         options["is_custom"] = check is not _BUILT_IN
         if choice.is_sequential:
             kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
+            if choice.kernel == "graphs":
+                kind = partial(GraphKernel, MAX_SLOTS if work.lane == "auto" else work.lane)
             options["uses_backward"] = choice.uses_backward
             if choice.has_fast_dropout:
                 options["has_fast_dropout"] = True

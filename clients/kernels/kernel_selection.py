@@ -83,7 +83,7 @@ class KernelChoice:
     @property
     def is_sequential(self) -> bool:
         """Whether clients train one at a time."""
-        return self.kernel in ("sequential", "tuned_sequential", "native")
+        return self.kernel in ("sequential", "tuned_sequential", "native", "graphs")
 
     @property
     def sums(self) -> Float64Sums:
@@ -117,6 +117,10 @@ def choose_kernel(
     if config.training_kernel_name == "quadratic":
         fitting = count_clients_fitting_in_memory(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
+    if work.kernel == "graphs":
+        return KernelChoice(
+            "sequential", 1, "client.kernel is graphs" if device_type == "cuda" else "graphs need a GPU"
+        )
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
     if loss.couples_examples:

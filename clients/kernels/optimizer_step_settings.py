@@ -14,7 +14,9 @@ decay never enters g. `StackedClientParameters.apply_gradients` takes the step.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
@@ -98,6 +100,11 @@ class OptimizerStepSettings:
             is_plain_sgd=False,
             work=replace(self.work, proximal_mu=self.work.proximal_mu + adjustments.proximal_mu),
         )
+
+    @cached_property
+    def varying_values(self) -> Hashable:
+        """All that can differ between two steps of one kernel."""
+        return self.step_number, self.rate, self.decay, self.frozen, self.private, self.work.proximal_mu
 
     def for_local_step(self, number: int) -> OptimizerStepSettings:
         """Return these optimizer settings with the learning rate of the round's local step `number`."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -14,9 +14,10 @@ from torch import Tensor, nn
 
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_lane_batches
-from fedsim.clients.device_arrays import view_tensor_as_array
+from fedsim.clients.device_arrays import TrainingDevice, view_tensor_as_array
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import MAX_EXAMPLES_PER_PASS, LaneResult
+from fedsim.clients.kernels.client_group import ClientGroup, ClientVectors
 from fedsim.clients.kernels.data_loading import (
     PerClientScratchMatrix,
     as_readonly_tensor,
@@ -44,11 +45,10 @@ from fedsim.clients.kernels.text.parts import TextParts
 from fedsim.core import ClientData, Layout, LocalTrainingConfig, rng
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, StepHook, TrainingAdjustments
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.models.modules import random_generators
+from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
 from fedsim.models.modules.id_embeddings import IdNetwork
-from fedsim.models.modules.torch_private import compute_gradients
 from fedsim.optimizers.adaptive_lr import AdaptiveLrScheduler
 from fedsim.task import Loss
 
@@ -129,74 +129,90 @@ class SequentialKernel:
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
     ) -> LaneResult:
         """Train the clients one after the other for one round, and return their updates."""
-        batches = draw_lane_batches(
-            self._work, self._seed, round, clients, self._source.example_counts[clients], adjustments
-        )
-        steps = batches.steps
-        update = self._update.for_round(round, adjustments)
-        size = self._layout.size
-        deltas = self._deltas.get_rows(len(clients))
-        slots = self._slots.get_rows(len(clients))
-        earlier_steps = self._load_optimizer_state(slots, optimizer_state)
-        losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
-        # No matrix product reads the starting weights, so they need no aligned copy.
-        starts = (
-            []
-            if params.ndim > 1
-            else self._split_into_parameter_tensors(as_readonly_tensor(params[:size], self._device))
-        )
-        buffers = (
-            None
-            if self._module_buffers is None
-            else torch.empty((len(clients), self._module_buffers.size), device=self._device)
-        )
-        shifts = get_gradient_shift(adjustments, len(clients), size)
+        group = self._open_group(params, clients, round, optimizer_state, adjustments)
         with (
             random_generators.restoring_generators(self._device) if self._is_custom else nullcontext(),
             open_step_hooks(self._hook_runner, adjustments, params, clients, round) as hooks,
         ):
-            for row in range(len(clients)):
-                if params.ndim > 1:
-                    starts = self._split_into_parameter_tensors(copy_to_tensor(params[row, :size], self._device))
-                if self._module_buffers is not None:
-                    self._module_buffers.load(
-                        copy_to_tensor((params if params.ndim == 1 else params[row])[size:], self._device)
-                    )
-                stacked = self._load_client_weights(
-                    starts, slots[row], None if earlier_steps is None else earlier_steps[row : row + 1]
-                )
-                if shifts is not None:
-                    stacked = replace(
-                        stacked, shift=self._split_as_one_client(copy_to_tensor(shifts[row], self._device))
-                    )
-                if adjustments.mask is not None:
-                    fixed = as_readonly_tensor(~adjustments.mask[row], self._device)
-                    stacked = replace(stacked, fixed=self._split_as_one_client(fixed))
-                if adjustments.adaptive_lr is not None:
-                    stacked = replace(
-                        stacked, adaptive_rates=AdaptiveLrScheduler(adjustments.adaptive_lr, adjustments.lr_factor)
-                    )
-                with self._dropout():
-                    losses[row] = self._train_client(stacked, clients, batches, row, update, adjustments.on_step, hooks)
-                with torch.no_grad():
-                    for weight, start, delta in zip(
-                        self._weights, starts, self._split_into_parameter_tensors(deltas[row]), strict=True
-                    ):
-                        torch.sub(weight, start, out=delta)
-                if buffers is not None and self._module_buffers is not None:
-                    buffers[row] = self._module_buffers.read()
+            self._train_group(group, hooks)
+        steps = group.batches.steps
         return LaneResult(
             clients=clients,
-            deltas=view_tensor_as_array(deltas),
-            losses=losses.cpu().numpy() / np.maximum(steps, 1),  # A client without steps reports 0.
+            deltas=view_tensor_as_array(group.deltas),
+            losses=view_tensor_as_array(group.losses) / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
-            examples=batches.examples,
+            examples=group.batches.examples,
             optimizer_state=flatten_optimizer_state(
-                self._optimizer, view_tensor_as_array(slots), steps, optimizer_state
+                self._optimizer, view_tensor_as_array(group.states), steps, optimizer_state
             ),
-            buffers=None if buffers is None else buffers.cpu().numpy(),
+            buffers=None if group.buffers is None else view_tensor_as_array(group.buffers),
             reports=None if hooks is None else hooks.read_reports(),
         )
+
+    def _open_group(
+        self,
+        params: Parameters,
+        clients: Ids,
+        round: int,
+        optimizer_state: npt.NDArray[np.float32] | None,
+        adjustments: TrainingAdjustments,
+    ) -> ClientGroup:
+        count = len(clients)
+        counts = self._source.example_counts[clients]
+        batches = draw_lane_batches(self._work, self._seed, round, clients, counts, adjustments)
+        states = self._slots.get_rows(count)
+        buffers = None
+        if self._module_buffers is not None:
+            buffers = torch.empty((count, self._module_buffers.size), device=self._device)
+        examples = None
+        if self._device.type == "cuda":
+            params = TrainingDevice(self._device).move_array(params)
+            examples = data_loading.load_small_group(self._source, clients, batches, self._create_augmenter(batches))
+        return ClientGroup(
+            clients=clients,
+            batches=batches,
+            update=self._update.for_round(round, adjustments),
+            adjustments=adjustments,
+            params=params,
+            shifts=get_gradient_shift(adjustments, count, self._layout.size),
+            earlier_steps=self._load_optimizer_state(states, optimizer_state),
+            examples=examples,
+            states=states,
+            deltas=self._deltas.get_rows(count),
+            losses=torch.zeros(count, dtype=torch.float64, device=self._device),
+            buffers=buffers,
+        )
+
+    def _train_group(self, group: ClientGroup, hooks: LaneHooks | None) -> None:
+        for row in range(len(group.clients)):
+            self._train_row(group, row, hooks)
+
+    def _train_row(self, group: ClientGroup, row: int, hooks: LaneHooks | None) -> None:
+        """Load one client, train it, and write its results into the group."""
+        size = self._layout.size
+        vectors = group.read_vectors(row)
+        stacked = self._stack(vectors)
+        if (adaptive_lr := group.adjustments.adaptive_lr) is not None:
+            stacked = replace(stacked, adaptive_rates=AdaptiveLrScheduler(adaptive_lr, group.adjustments.lr_factor))
+        if self._module_buffers is not None:
+            self._module_buffers.load(vectors.start[size:])
+        if self._weights_may_move:
+            # The previous client must not decide where a parameter is stored, or with which strides.
+            for weight, memory in zip(self._weights, self._weight_storage, strict=True):
+                weight.data = memory
+        with torch.no_grad():
+            torch_private.foreach_copy_(self._views, stacked.starts)
+        with self._dropout():
+            group.losses[row] = self._train_client(stacked, group, row, hooks)
+        with torch.no_grad():
+            if self._device.type == "cuda":
+                torch.sub(torch_private.flatten_tensors(self._weights), vectors.start[:size], out=group.deltas[row])
+            else:
+                deltas = self._split_as_one_client(group.deltas[row])
+                for weight, start, delta in zip(self._weights, stacked.starts, deltas, strict=True):
+                    torch.sub(weight, start, out=delta)
+        if group.buffers is not None and self._module_buffers is not None:
+            group.buffers[row] = self._module_buffers.read()
 
     def _load_optimizer_state(self, slots: Tensor, optimizer_state: npt.NDArray[np.float32] | None) -> Tensor | None:
         """Copy the clients' stored optimizer states, such as momentum, into the output tensor `slots`.
@@ -217,45 +233,50 @@ class SequentialKernel:
         """Return a view of each of the module's parameters, with a leading client axis of length 1."""
         return tuple(weight.detach().unsqueeze(0) for weight in self._weights)
 
-    def _load_client_weights(
-        self, starts: list[Tensor], slots: Tensor, earlier_steps: Tensor | None
-    ) -> StackedClientParameters:
-        """Load a client's starting weights into the module, and return them with a leading client axis of length 1."""
-        with torch.no_grad():
-            for weight, memory, start in zip(self._weights, self._weight_storage, starts, strict=True):
-                # The previous client must not decide where a parameter is stored, or with which strides.
-                if self._weights_may_move:
-                    weight.data = memory
-                weight.copy_(start)
-        vectors = (
-            [self._split_into_parameter_tensors(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
-        )
+    def _stack(self, vectors: ClientVectors) -> StackedClientParameters:
+        """Return the module's weights and a client's inputs as tensors with a leading client axis of length 1."""
+        size = self._layout.size
+        states = [self._split_as_one_client(row) for row in vectors.state.view(-1, size)] if len(vectors.state) else []
         return StackedClientParameters(
             self._views,
-            tuple(start.unsqueeze(0) for start in starts),
-            tuple(tuple(vector[k].unsqueeze(0) for vector in vectors) for k in range(len(starts))),
-            earlier_steps,
+            self._split_as_one_client(vectors.start[:size]),
+            tuple(zip(*states, strict=True)) if states else ((),) * len(self._views),
+            vectors.earlier_steps,
+            shift=() if vectors.shift is None else self._split_as_one_client(vectors.shift),
+            fixed=() if vectors.fixed is None else self._split_as_one_client(vectors.fixed),
         )
 
+    def _create_augmenter(self, batches: Batches) -> TrainingImageAugmenter | None:
+        return TrainingImageAugmenter(self._work.augment, self._seed, batches.round) if self._work.augment else None
+
+    def _iterate_batches(self, group: ClientGroup, row: int) -> Iterator[tuple[Tensor, Tensor]]:
+        batches = group.batches
+        if group.examples is None:
+            client = group.clients[row : row + 1]
+            yield from data_loading.iterate_client_batches(
+                self._source, client, batches, row, self._create_augmenter(batches)
+            )
+            return
+        width = batches.positions.shape[2]
+        steps = (tensor[row].split(width) for tensor in group.examples)
+        for size, x, y in zip(batches.batch_sizes.get_client_batch_sizes(row), *steps, strict=False):
+            yield self._copy_batch(x, y) if size == width else self._copy_batch(x[:size], y[:size])
+
+    def _copy_batch(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+        # Rounding depends on the alignment.
+        return x.clone(), y.clone()
+
     def _train_client(
-        self,
-        stacked: StackedClientParameters,
-        clients: Ids,
-        batches: Batches,
-        row: int,
-        update: OptimizerStepSettings,
-        on_step: StepHook | None,
-        hooks: LaneHooks | None,
+        self, stacked: StackedClientParameters, group: ClientGroup, row: int, hooks: LaneHooks | None
     ) -> Tensor:
         """Run all local steps of one client, whose weights are already loaded, and return the sum of the losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
-        round = batches.round
-        augment = TrainingImageAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
-        examples = data_loading.iterate_client_batches(self._source, clients[row : row + 1], batches, row, augment)
+        batches = group.batches
+        on_step = group.adjustments.on_step
         model = None if hooks is None else self._lend_model(hooks)
-        for number, (x, y) in enumerate(examples, 1):
-            key = derive_step_seed(self._seed, round, int(clients[row]), number) if self._is_custom else 0
-            settings = update.for_local_step(number)
+        for number, (x, y) in enumerate(self._iterate_batches(group, row), 1):
+            key = derive_step_seed(self._seed, batches.round, int(group.clients[row]), number) if self._is_custom else 0
+            settings = group.update.for_local_step(number)
             differentiate: Differentiate | None = None
             if hooks is not None and model is not None:
                 model.key = key
@@ -323,6 +344,8 @@ class SequentialKernel:
                 torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
                 for weight, gradient in zip(stacked.weights, raw_gradients, strict=True)
             ]
+            if self._device.type == "cuda":
+                gradients = list(map(_lay_out_like, gradients, stacked.weights))
             stacked.apply_gradients(
                 update, make_gradients_writable(gradients) if self._is_custom else gradients, unused
             )
@@ -366,6 +389,9 @@ class SequentialKernel:
         """
         if self._is_custom:
             random_generators.seed_global_generators(key, self._device)
+        return self._compute_batch_gradients(x, y)
+
+    def _compute_batch_gradients(self, x: Tensor, y: Tensor) -> LossAndGradients:
         count = x.shape[0]
         size = self._work.batch_size if self._work.accumulate > 1 else count
         # The batches of a custom module are not split further, because its examples may interact.
@@ -394,16 +420,20 @@ class SequentialKernel:
                 self._module.zero_grad()
                 loss.backward()  # type: ignore[no-untyped-call]
                 return loss.detach().float(), [weight.grad for weight in self._weights]
-            raw_gradients = compute_gradients(loss, self._weights)
+            raw_gradients = torch_private.compute_gradients(loss, self._weights)
         if not self._is_custom:
             pairs = zip(self._weights, raw_gradients, strict=True)
             raw_gradients = [torch.zeros_like(weight) if gradient is None else gradient for weight, gradient in pairs]
         return loss.detach().float(), raw_gradients
 
     def _split_as_one_client(self, flat: Tensor) -> tuple[Tensor, ...]:
-        return tuple(part.unsqueeze(0) for part in self._split_into_parameter_tensors(flat))
+        """Split a flat vector into views with the shapes of the parameters, behind a client axis of length 1."""
+        parts = flat.split_with_sizes(self._layout.sizes)
+        return tuple(part.view(1, *shape) for part, shape in zip(parts, self._layout.shapes, strict=True))
 
-    def _split_into_parameter_tensors(self, flat: Tensor) -> list[Tensor]:
-        """Split a flat vector into views with the shapes of the model's parameter tensors."""
-        parts = torch.split(flat, list(self._layout.sizes))
-        return [part.view(shape) for part, shape in zip(parts, self._layout.shapes, strict=True)]
+
+def _lay_out_like(gradient: Tensor, weight: Tensor) -> Tensor:
+    """A GPU updates all tensors in one call only if each has the strides of its weight."""
+    if gradient.is_sparse or gradient.stride() == weight.stride():
+        return gradient
+    return torch.empty_like(weight).copy_(gradient)

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedsim.clients.kernels.heavy_ball import can_take_heavy_ball_step, take_heavy_ball_step
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
+from fedsim.clients.kernels.tensor_list import TensorList, select_tensors
 from fedsim.core.client_hooks import Rows, TrainingAdjustments
 from fedsim.optimizers import Optimizer
 from fedsim.optimizers.adaptive_lr import (
@@ -89,7 +90,7 @@ class StackedClientParameters:
         # The gradients of unused parameters are zero. Skipping means no weight decay, no momentum, and no change to the
         # optimizer's state. A proximal term or a drift correction gives every parameter a gradient, so then only weight
         # decay is skipped.
-        if update.is_plain_sgd and not self.shift:
+        if update.is_plain_sgd and not self.shift and self.weights[0].is_cpu:
             for weight, gradient in zip(self.weights, gradients, strict=True):
                 weight.add_(gradient, alpha=-update.rate)
             return
@@ -113,20 +114,26 @@ class StackedClientParameters:
             self.adaptive_rates.update_lr_multipliers(before, self.weights)
             return
         work = update.work
+        parts = self._group_tensors(update, gradients, unused)
         if self.shift:
-            for k, (gradient, shift) in enumerate(zip(gradients, self.shift, strict=True)):
-                if k not in update.frozen:
-                    gradient.add_(shift)
+            for part in parts:
+                if part[0] not in update.frozen:
+                    gradient = select_tensors(gradients, part).add_(select_tensors(self.shift, part))
                     if update.decay:
-                        gradient.add_(self.weights[k], alpha=update.decay)
+                        gradient.add_(select_tensors(self.weights, part), alpha=update.decay)
         if work.clip_norm is not None:
             if work.proximal_mu:
-                self._add_proximal_term(update, gradients)
+                for part in parts:
+                    self._add_proximal_term(update, gradients, part)
             self._zero_fixed_entries(gradients)
             gradients = clip_gradients(gradients, work.clip_norm)
-        for k, (weight, gradient) in enumerate(zip(self.weights, gradients, strict=True)):
+        slots = list(zip(*self.slots, strict=True))
+        for part in parts:
+            k = part[0]
             if k in update.frozen:
                 continue
+            weight = select_tensors(self.weights, part)
+            gradient = select_tensors(gradients, part)
             optimizer = update.optimizer
             if k in unused:
                 if not (work.proximal_mu or self.shift):
@@ -135,26 +142,40 @@ class StackedClientParameters:
                 optimizer = replace(optimizer, weight_decay=0.0)
             elif work.weight_decay and not optimizer.has_decoupled_decay:
                 gradient.add_(weight, alpha=work.weight_decay)
-            if work.proximal_mu and work.clip_norm is None and k not in update.private:
-                gradient.add_(torch.sub(weight, self.starts[k]), alpha=work.proximal_mu)
+            if work.proximal_mu and work.clip_norm is None:
+                self._add_proximal_term(update, gradients, part)
             count = self._get_step_count(
                 update.step_number - self.skipped_steps[k] if optimizer.uses_step_count else update.step_number, weight
             )
             if self.fixed:
                 gradient.masked_fill_(self.fixed[k], 0.0)
-            optimizer.step(weight, gradient, self.slots[k], update.rate, count)
+            optimizer.step(weight, gradient, tuple(select_tensors(slot, part) for slot in slots), update.rate, count)
             if self.fixed:
                 # Decoupled weight decay and momentum from earlier rounds move weights that have no gradient.
                 torch.where(self.fixed[k], self.starts[k], weight, out=weight)
+
+    def _group_tensors(
+        self, update: OptimizerStepSettings, gradients: Sequence[Tensor], unused: Collection[int]
+    ) -> list[Sequence[int]]:
+        """Return the indices of the tensors that step together: on a GPU, all that are treated alike."""
+        indices = range(len(self.weights))
+        if self.weights[0].is_cpu or self.fixed or self.earlier_steps is not None:
+            return [(k,) for k in indices]
+        alone = {*update.frozen, *update.private, *unused, *self.skipped_steps}
+        alone |= {k for k in indices if gradients[k].is_sparse}
+        together = [k for k in indices if k not in alone]
+        return [part for part in (together, *((k,) for k in sorted(alone))) if part]
 
     def _zero_fixed_entries(self, gradients: Sequence[Tensor]) -> None:
         for gradient, fixed in zip(gradients, self.fixed, strict=False):
             gradient.masked_fill_(fixed, 0.0)
 
-    def _add_proximal_term(self, update: OptimizerStepSettings, gradients: Sequence[Tensor]) -> None:
-        for k, (weight, start, gradient) in enumerate(zip(self.weights, self.starts, gradients, strict=True)):
-            if k not in update.private:
-                gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
+    def _add_proximal_term(
+        self, update: OptimizerStepSettings, gradients: Sequence[Tensor], part: Sequence[int]
+    ) -> None:
+        if part[0] not in update.private:
+            distance = select_tensors(self.weights, part).sub(select_tensors(self.starts, part))
+            select_tensors(gradients, part).add_(distance, alpha=update.work.proximal_mu)
 
     def _get_step_count(self, number: int, weight: Tensor) -> float | Tensor:
         """Return how many steps the optimizer has taken, including the current local step `number`.
@@ -202,8 +223,14 @@ def clip_gradients(gradients: Sequence[Tensor], max_norm: float) -> list[Tensor]
     >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
     [0.6, 0.3, 0.8, 0.4]
     """
-    norms = [torch.linalg.vector_norm(flatten_to_one_row_per_client(gradient), dim=1) for gradient in gradients]
+    is_one_call = gradients[0].is_cuda and len(gradients[0]) == 1
+    if is_one_call:
+        norms = list(TensorList(gradients).norm().tensors)
+    else:
+        norms = [torch.linalg.vector_norm(flatten_to_one_row_per_client(gradient), dim=1) for gradient in gradients]
     factor = (max_norm / (torch.linalg.vector_norm(torch.stack(norms), dim=0) + 1e-6)).clamp(max=1.0)  # (A,)
+    if is_one_call:
+        return list(TensorList(gradients).mul(factor).tensors)
     return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
 
 

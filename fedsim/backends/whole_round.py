@@ -21,4 +21,6 @@ def finish_whole_round(
     names = list_sums_to_add_on_arrival(tasks, node.trainer.layout.size, on_gpu=node.device.is_gpu)
     for one in started:
         one.unfinished_sums = names
-    return add_sums_on_arrival(finish_training_tasks(started, results, first), names, stay_on_gpu=started[0].has_server_on_gpu)
+    return add_sums_on_arrival(
+        finish_training_tasks(started, results, first), names, stay_on_gpu=started[0].has_server_on_gpu
+    )

@@ -81,9 +81,10 @@ class LocalTrainingConfig(TracksExplicitKeys):
     """
     lane_bytes: Annotated[int, Ge(1)] | None = None
     """Memory budget in bytes for `lane: auto`. The default depends only on the device type."""
-    kernel: Literal["auto", "native", "torch"] = field(default="auto", metadata=ADDED_LATER)
-    """What computes local training and evaluation: `native` is fedsim's C library for CPUs, and `torch` is PyTorch.
-    `auto` takes the library if it can run the model and is faster for its size. The two differ only in rounding.
+    kernel: Literal["auto", "native", "torch", "graphs"] = field(default="auto", metadata=ADDED_LATER)
+    """What computes local training and evaluation: `native` is fedsim's C library for CPUs, `torch` is PyTorch, and
+    `graphs` is PyTorch with [CUDA graphs](how-to/gpus.md#train-many-clients-at-once). `auto` takes the fastest that can
+    run the model. They differ only in rounding.
     """
     timeout_s: Annotated[float, Gt(0)] | None = None
     """Time limit in seconds for one client's training. A client that exceeds it counts as failed."""

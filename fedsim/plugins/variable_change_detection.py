@@ -112,7 +112,12 @@ def is_builtin_or_numeric_object(value: Any) -> bool:
 
 def is_instance_of_user_class(value: Any) -> bool:
     """Return whether a value's class is defined in user code."""
-    return not is_library_file(_get_module_file(type(value).__module__))
+    return is_user_class(type(value))
+
+
+def is_user_class(cls: type) -> bool:
+    """Return whether a class is defined in user code."""
+    return not is_library_file(_get_module_file(cls.__module__))
 
 
 def _get_module_file(module: str) -> str:

@@ -29,8 +29,8 @@ import numpy as np
 from fedsim.core import Population
 from fedsim.core.aggregation_requests import CORRECTION_PREFIX, SquaredNorms
 from fedsim.core.column_blocks import compute_dot, start_dot
-from fedsim.core.gpu_arrays import download
 from fedsim.core.contracts import Ids, LinearSum, Vector
+from fedsim.core.gpu_arrays import download
 from fedsim.core.update_form import UpdateForm, UpdateTerms, are_close, find_update_terms
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.participation.sampling_design import (

@@ -25,6 +25,12 @@ auto& pinned = *new std::map<const char*, size_t>;
 auto& seen = *new std::map<std::string, int64_t>;
 std::string nondeterministic, waiting;
 int64_t now() { timespec t; clock_gettime(CLOCK_THREAD_CPUTIME_ID, &t); return t.tv_sec * 1000000000LL + t.tv_nsec; }
+std::atomic<bool> refuses_waits{false}, is_capturing{false};
+void note_wait(bool waits) {
+  TORCH_CHECK(!(waits && is_capturing), "CUDA error: operation not permitted when stream is capturing");
+  TORCH_CHECK(!(waits && refuses_waits), "called a synchronizing CUDA operation");
+  count[WAITS] += waits;
+}
 thread_local int depth = 0;
 struct Timed { int64_t began = depth++ ? 0 : now(); ~Timed() { if (!--depth) count[OP_NS] += now() - began; } };
 
@@ -66,7 +72,7 @@ struct Guard : c10::impl::DeviceGuardImplInterface {  // one device and one stre
   void block(void*, const Stream&) const override {}
   bool queryEvent(void*) const override { return true; }
   bool queryStream(const Stream&) const override { return true; }
-  void synchronizeStream(const Stream&) const override { count[WAITS]++; }
+  void synchronizeStream(const Stream&) const override { note_wait(true); }
   c10::DeviceIndex deviceCount() const noexcept override { return 1; }
 };
 
@@ -74,13 +80,15 @@ struct DeviceGenerator : c10::GeneratorImpl {  // like a GPU, it draws other num
   static constexpr uint64_t OTHER = 0x5bd1e995;
   at::Generator inner = at::detail::createCPUGenerator(c10::default_rng_seed_val ^ OTHER);
   DeviceGenerator() : c10::GeneratorImpl(GPU, c10::DispatchKeySet(DispatchKey::CUDA)) {}
-  void set_current_seed(uint64_t s) override { inner.set_current_seed(s ^ OTHER); }
+  void set_current_seed(uint64_t s) override { TORCH_CHECK(!is_capturing, "Cannot seed during CUDA graph capture"); inner.set_current_seed(s ^ OTHER); }
   uint64_t current_seed() const override { return inner.current_seed() ^ OTHER; }
   uint64_t seed() override { return inner.seed() ^ OTHER; }
   void set_offset(uint64_t) override {}
   uint64_t get_offset() const override { return 0; }
   void set_state(const c10::TensorImpl& s) override { inner.unsafeGetGeneratorImpl()->set_state(s); }
   c10::intrusive_ptr<c10::TensorImpl> get_state() const override { return inner.unsafeGetGeneratorImpl()->get_state(); }
+  void graphsafe_set_state(const c10::intrusive_ptr<c10::GeneratorImpl>& g) override { inner = static_cast<DeviceGenerator*>(g.get())->inner; }
+  c10::intrusive_ptr<c10::GeneratorImpl> graphsafe_get_state() const override { auto g = c10::make_intrusive<DeviceGenerator>(); g->inner = inner; return g; }
   DeviceGenerator* clone_impl() const override { auto* c = new DeviceGenerator; c->inner = inner.clone(); return c; }
 };
 at::Generator& default_generator = *new at::Generator(at::make_generator<DeviceGenerator>());
@@ -192,11 +200,11 @@ void kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
       if (to.numel()) {
         count[to.is_cuda() ? UP : DOWN]++;
         count[to.is_cuda() ? UP_BYTES : DOWN_BYTES] += to.nbytes();
-        count[WAITS] += !(*stack)[first + 2].toBool();  // a blocking copy waits for the stream, in both directions
+        note_wait(!(*stack)[first + 2].toBool());  // a blocking copy waits for the stream, in both directions
       }
     }
   }
-  count[WAITS] += listed(waiting, name);
+  note_wait(listed(waiting, name));
   Call call;
   Tensor same;  // copy_ to the host returns a CPU tensor
   for (size_t k = 0; k < schema.arguments().size(); k++) {
@@ -205,7 +213,7 @@ void kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
     each_tensor(v, [&](const Tensor& t) {
       if (!t.defined()) return t;
       bool index = indexes && argument.name() == "indices", written = argument.alias_info() && argument.alias_info()->isWrite();
-      if (index && (t.scalar_type() == c10::kBool || !t.is_cuda())) count[WAITS]++;
+      note_wait(index && (t.scalar_type() == c10::kBool || !t.is_cuda()));
       TORCH_CHECK(t.is_cuda() || name == "copy_" || index || (t.dim() == 0 && !written),
                   "Expected all tensors to be on the same device, but found at least two devices, cuda:0 and cpu! (",
                   argument.name(), " of ", name, ")");
@@ -247,6 +255,8 @@ extern "C" void install(const char* raising, const char* waits, const char* whol
 }
 extern "C" int64_t counter(int k) { return count[k]; }
 extern "C" void reset() { for (int k = 0; k < LIVE; k++) count[k] = 0; count[PEAK] = +count[LIVE]; std::lock_guard g(lock); seen.clear(); }
+extern "C" void refuse_waits(bool refuses) { refuses_waits = refuses; }
+extern "C" void set_capturing(bool is_on) { is_capturing = is_on; }
 extern "C" void limit(int64_t bytes) { capacity = bytes; }
 extern "C" int64_t free_bytes() { return capacity - count[LIVE]; }
 extern "C" const char* operations() {

@@ -3,7 +3,7 @@
 Tensors have the device and the dispatch key of CUDA, so the code under test needs no patch, and autograd, `torch.func`
 and inference mode run unchanged. The device raises on mixed devices, CPU generators, `.numpy()` and nondeterministic
 operations in deterministic mode, and on those that PyTorch would compile with Triton. It can run out of memory, and it
-counts operations, transfers and synchronizations.
+counts operations, transfers and synchronizations. `simulated_graphs.py` adds streams and CUDA graphs.
 
 Run any command on it, including the worker processes that the command starts:
 
@@ -24,6 +24,7 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import os
+import runpy
 import subprocess
 import sys
 import tempfile
@@ -49,7 +50,9 @@ put_ histc grid_sampler_2d_backward grid_sampler_3d_backward"""
 SYNCHRONIZING = """_local_scalar_dense nonzero masked_select equal _unique2 unique_dim unique_consecutive bincount
 repeat_interleave"""
 """The operations that make the CPU wait, because they return a number or a shape that depends on values."""
-SINGLE_CALLS = "copy_ convolution convolution_backward"
+SINGLE_CALLS = """copy_ convolution convolution_backward _foreach_add _foreach_add_ _foreach_addcdiv_ _foreach_addcmul_
+_foreach_copy_ _foreach_div _foreach_lerp_ _foreach_mul _foreach_mul_ _foreach_norm _foreach_sqrt _foreach_sub
+_foreach_sub_"""
 """The operations that have no CPU kernel of their own but are one call on a GPU."""
 
 _SITECUSTOMIZE = """
@@ -123,6 +126,7 @@ def install() -> None:
     _library().install(*(f" {' '.join(names.split())} ".encode() for names in lists))
     _library().limit(ctypes.c_int64(_total_bytes()))
     _replace_driver_calls(torch)
+    _imitate_graphs()
     _register_fused_kernels(torch)
     _imitate_cudnn_rnn(torch)
     _allow_deepcopy(torch)
@@ -173,7 +177,6 @@ def _replace_driver_calls(torch) -> None:
         "get_device_capability": lambda device=None: (8, 0),
         "is_bf16_supported": lambda including_emulation=True: True,
         "synchronize": lambda device=None: torch.zeros((), device="cuda").item() and None,
-        "is_current_stream_capturing": lambda: False,
         "_exchange_device": lambda device: 0,
         "_maybe_exchange_device": lambda device: 0,
         "empty_cache": lambda: None,
@@ -187,6 +190,11 @@ def _replace_driver_calls(torch) -> None:
         for module in (cuda, cuda.random):
             if hasattr(module, name):
                 setattr(module, name, function)
+
+
+def _imitate_graphs() -> None:
+    # A worker process loads this file by its path, and may not find the package `tests`.
+    runpy.run_path(str(Path(__file__).with_name("simulated_graphs.py")))["install"](_library())
 
 
 def _register_fused_kernels(torch) -> None:

@@ -103,10 +103,15 @@ class LaneInputs:
         self.replaces_gradient = bool(self.gradient_hooks and self.gradient_hooks[0].hook.replaces_gradient)
         """Whether the batch's gradient is skipped. Per-example gradients take its place, for one client at a time."""
         methods = self.batch_hooks + self.loss_hooks + self.gradient_hooks
-        self.runs_user_code = runner.is_custom or not all(method.is_built_in for method in methods)
+        self.has_users_hooks = not all(method.is_built_in for method in methods)
+        self.runs_user_code = runner.is_custom or self.has_users_hooks
         """Only user code needs seeded global generators, and checks of its results."""
         first = adjustments.step_hooks[0][0]
         self.roles = first.roles if isinstance(first, PersonalizedHook) else None
+        self.feature_layers = [
+            name for one in methods if (name := getattr(one.hook, "feature_layer", None)) is not None
+        ]
+        self.has_fixed_entries = adjustments.mask is not None or bool(adjustments.frozen)
         self.report_shapes: dict[str, torch.Size] = {}
         self._tensors: dict[int, tuple[Any, Tensor]] = {}
         self._rows: dict[int, tuple[Tensor, tuple[Tensor, ...]]] = {}
@@ -196,7 +201,7 @@ class LaneInputs:
         mask = self.adjustments.mask
         frozen = self.adjustments.frozen
         layout = self.runner.layout
-        if mask is None and not frozen:
+        if not self.has_fixed_entries:
             return None
         fixed = self._copy_to_device(np.repeat([k in frozen for k in range(len(layout.sizes))], layout.sizes))
         return (fixed if mask is None else fixed | ~self._copy_to_device(mask)).expand(len(self.clients), -1)

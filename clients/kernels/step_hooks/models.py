@@ -207,8 +207,12 @@ class ModuleModel:
         self._moves_weights = is_plain and is_movable and self.may_move_weights
 
     def remember_buffers(self) -> None:
-        """Keep the current buffers for frozen models."""
-        self._start_buffers = self._copy_buffers()
+        """Keep the current buffers for frozen models, in the same memory at each call."""
+        if self._start_buffers:
+            current = [torch_private.get_buffers(layer)[key] for layer, key in self._slots]
+            torch_private.foreach_copy_(self._start_buffers, current)
+        else:
+            self._start_buffers = self._copy_buffers()
 
     def read_params(self) -> Tensor:
         return _flatten(self.weights)

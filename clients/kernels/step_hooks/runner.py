@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import numpy.typing as npt
 from torch import Tensor
@@ -42,18 +42,18 @@ def open_step_hooks(
     if runner.device.type != "cpu":
         runner.module.to(runner.device)
     hooks = LaneHooks(runner, adjustments, params, clients, round)
-    methods = hooks.batch_hooks + hooks.loss_hooks + hooks.gradient_hooks
-    layers = [name for method in methods if (name := getattr(method.hook, "feature_layer", None)) is not None]
     with ExitStack() as stack:
         if hooks.runs_user_code:
             stack.enter_context(random_generators.restoring_generators(runner.device))
             stack.enter_context(rejecting_unseeded_generators())
-        stack.enter_context(runner.recorder.attached(layers))
+        stack.enter_context(runner.recorder.attached(hooks.feature_layers))
         yield hooks
 
 
 class LaneHooks(LaneInputs):
     """Runs the step hooks of one lane, and keeps the sums that they report."""
+
+    step_type: ClassVar[type[Step]] = Step
 
     @cached_property
     def _sums(self) -> Reports:
@@ -75,18 +75,23 @@ class LaneHooks(LaneInputs):
         is_last: bool | None = None,
     ) -> Step:
         """Return a client's step, with the batch that the hooks have made."""
-        step = Step(self, row, number, lr, *batch, positions[: batch[0].shape[0]], get_model, known_is_last=is_last)
+        used = positions[: batch[0].shape[0]]
+        step = self.step_type(self, row, number, lr, *batch, used, get_model, known_is_last=is_last)
         if self.batch_hooks:
             self._seed_generators(step, "batch hooks")
             step.run_batch_hooks(self.batch_hooks)
-            self._add_reports([row], {name: value[None] for name, value in step.reports.items()})
+            self.add_reports([row], {name: value[None] for name, value in step.reports.items()})
         return step
 
-    def _seed_generators(self, step: Step, purpose: str) -> None:
+    def derive_key(self, step: Step, purpose: str) -> int | None:
+        """Return the seed of the global generators in a step, or None if no code draws from them."""
         if not self.runs_user_code:
-            return
-        key = rng.derive_rng_key(self.runner.seed, purpose, step.round, step.client, step.number)
-        random_generators.seed_global_generators(key, self.runner.device)
+            return None
+        return rng.derive_rng_key(self.runner.seed, purpose, step.round, step.client, step.number)
+
+    def _seed_generators(self, step: Step, purpose: str) -> None:
+        if (key := self.derive_key(step, purpose)) is not None:
+            random_generators.seed_global_generators(key, self.runner.device)
 
     def compute_gradient(self, step: Step) -> tuple[Tensor, Tensor]:
         """Return the task's loss and the adjusted flat gradient of a client's step."""
@@ -110,9 +115,10 @@ class LaneHooks(LaneInputs):
         if self._last_reported_step[rows[0]] < number:
             for row in rows:
                 self._last_reported_step[row] = number
-            self._add_reports(rows, reports)
+            self.add_reports(rows, reports)
 
-    def _add_reports(self, rows: list[int], reports: Reports) -> None:
+    def add_reports(self, rows: list[int], reports: Reports) -> None:
+        """Add one row of reports for each of some clients to their sums."""
         # A list as an index takes longer than a small model's step.
         index = slice(rows[0], rows[0] + 1) if len(rows) == 1 else rows
         for name, values in reports.items():

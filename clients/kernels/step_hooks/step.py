@@ -6,7 +6,7 @@ step's row is a tensor. Whatever needs a particular client then raises an error,
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -77,7 +77,7 @@ class Step:
 
     def copy_with(self, **changes: Any) -> Step:
         """Like `dataclasses.replace`, which is too slow for several calls in every step."""
-        step = object.__new__(Step)
+        step = object.__new__(type(self))
         step.__dict__ = vars(self) | changes
         return step
 
@@ -138,7 +138,7 @@ class Step:
             given = self._zero_fixed_entries(gradient)
             returned = method.call(self.copy_with(method=method), given)
             gradient = method.check_tensor("the gradient", returned, given.shape, given.device).detach().to(given.dtype)
-            if self._checks_values(method):
+            if self._checks_values(method) and self._may_be_invalid([gradient]):
                 method.check_finite("a gradient", gradient, loss)
         return gradient
 
@@ -182,7 +182,7 @@ class Step:
     def _finish_pass(self, loss: Tensor, gradients: list[Tensor], reports: Reports) -> None:
         for name, value in reports.items():
             add_report(self.reports, name, value)
-        if self._checks_values(*self.lane.loss_hooks) and not all(map(is_finite, gradients)) and is_finite(loss):
+        if self._checks_values(*self.lane.loss_hooks) and self._may_be_invalid(gradients) and is_finite(loss):
             raise self.lane.loss_hooks[-1].reject("returned a loss whose gradient is not finite", PluginNonFiniteError)
 
     def _compute_objective(self, model: StepModel) -> tuple[Tensor, tuple[Tensor, Tensor, Reports]]:
@@ -195,7 +195,7 @@ class Step:
             returned = method.check_tensor("the loss", method.call(step, loss), (), loss.device)
             if not returned.requires_grad:
                 raise method.reject("returned a loss without a gradient; remove `detach()`, `item()` or `no_grad()`")
-            if self._checks_values(method):
+            if self._checks_values(method) and self._may_be_invalid([returned]):
                 method.check_finite("a loss", returned, loss)
             loss = returned
         return loss, (task_loss.detach(), loss.detach(), reports)
@@ -205,6 +205,9 @@ class Step:
             return False
         # A check waits for a GPU. If a built-in hook diverges, the check of the update reports it.
         return not all(method.is_built_in for method in methods)
+
+    def _may_be_invalid(self, tensors: Sequence[Tensor]) -> bool:
+        return not all(map(is_finite, tensors))
 
     def _zero_fixed_entries(self, gradient: Tensor) -> Tensor:
         fixed = self.lane.fixed_entries
@@ -304,7 +307,7 @@ class Step:
 
     @property
     def stored(self) -> Mapping[str, Tensor]:
-        return _Tensors(self._method.inputs.stored, lambda rows: self._take_row(self.lane.to_tensor(rows)))
+        return LazyTensors(self._method.inputs.stored, lambda rows: self._take_row(self.lane.to_tensor(rows)))
 
     @property
     def has_stored(self) -> Tensor:
@@ -312,11 +315,11 @@ class Step:
 
     @property
     def shared(self) -> Mapping[str, Tensor]:
-        return _Tensors(self._method.inputs.shared, self.lane.to_tensor)
+        return LazyTensors(self._method.inputs.shared, self.lane.to_tensor)
 
     @property
     def per_client(self) -> Mapping[str, Tensor]:
-        return _Tensors(self._method.inputs.per_client, lambda rows: self._take_row(self.lane.to_tensor(rows)))
+        return LazyTensors(self._method.inputs.per_client, lambda rows: self._take_row(self.lane.to_tensor(rows)))
 
     @property
     def output(self) -> Tensor:
@@ -411,7 +414,7 @@ class Step:
     def _sum_clipped_by_layer(self, bound: float) -> Tensor | None:
         lane = self.lane
         model = self.get_model()
-        is_plain = not lane.loss_hooks and lane.fixed_entries is None and isinstance(model, ModuleModel)
+        is_plain = not lane.loss_hooks and not lane.has_fixed_entries and isinstance(model, ModuleModel)
         # User code might mix a batch's examples, so only built-in models take the single pass.
         is_built_in = not lane.runner.is_custom and lane.runner.can_vmap
         if not is_plain or not is_built_in or not (layers := find_plain_layers(lane.runner.module)):
@@ -459,7 +462,7 @@ class Step:
             result = self.lane.try_vmap("examples", partial(self._differentiate_example, model), self.x, self.y)
         # Only the loop can name the hook that has returned NaN.
         must_be_finite = self._checks_values(*self.lane.loss_hooks)
-        if result is None or (must_be_finite and not is_finite(result[1])):
+        if result is None or (must_be_finite and self._may_be_invalid([result[1]])):
             step = self.copy_with(reports={})
             pairs = [step._select(slice(k, k + 1))._differentiate(alone) for k in range(len(self.x))]
             result = [torch.stack(tensors) for tensors in zip(*pairs, strict=True)]
@@ -524,7 +527,7 @@ class Step:
     def report(self, name: str, value: Any) -> None:
         tensor = torch.as_tensor(value, device=self.x.device).detach().to(torch.float64, copy=True)
         is_checked = not self.is_vmapped and not self.lane.runner.work.tolerates_nonfinite
-        if is_checked and not is_finite(tensor) and is_finite(self.params):
+        if is_checked and self._may_be_invalid([tensor]) and is_finite(self.params):
             raise self._method.reject(f"reported {name!r} with NaN or infinity", PluginNonFiniteError)
         if self.lane.report_shapes.setdefault(name, tensor.shape) != tensor.shape:
             shapes = f"{tuple(self.lane.report_shapes[name])} and {tuple(tensor.shape)}"
@@ -537,7 +540,7 @@ def add_report(reports: Reports, name: str, value: Tensor) -> None:
     reports[name] = reports[name] + value if name in reports else value
 
 
-class _Tensors(Mapping[str, Tensor]):
+class LazyTensors(Mapping[str, Tensor]):
     """Converts the arrays that a hook reads, and no others."""
 
     def __init__(self, arrays: Mapping[str, Any], convert: Callable[[Any], Tensor]) -> None:

@@ -29,6 +29,7 @@ from fedsim.models.huggingface import HuggingFace
 from fedsim.models.modules import torch_private
 from fedsim.models.modules.buffers import evaluation_mode
 from fedsim.models.modules.building import list_trainable_parameters
+from fedsim.models.modules.input_output_hooks import has_dynamic_padding
 from fedsim.models.modules.trial_run import trial_run
 from fedsim.task import Loss
 from fedsim.task.losses.token_cross_entropy import TokenCrossEntropy
@@ -65,6 +66,8 @@ def _plan_forward_pass(
 ) -> TextPlan:
     if work.lane == 1:
         return TextPlan(obstacle="client.lane is 1")
+    if work.kernel == "graphs" and not has_dynamic_padding(module):
+        return TextPlan(obstacle="client.kernel is graphs")
     if loss.is_custom or loss.couples_examples or (config.head == "causal_lm") != (type(loss) is TokenCrossEntropy):
         return TextPlan(obstacle="the loss may need them")
     if any(isinstance(layer, torch_private.BatchNorm) for layer in module.modules()):

@@ -67,7 +67,7 @@ def choose_kernels(
     if device != "cpu":
         # The main process builds its trainer on the CPU, which must choose as the hosts do.
         refuse_if_required(work, f"it runs on a CPU, and engine.device is {device}")
-        return replace(work, kernel="torch")
+        return replace(work, began_on_pytorch=True)
     if work.kernel == "auto" and is_new and has_portable_build():
         return replace(work, kernel="torch")
     layers = tuple(hook.feature_layer for hook in hooks if hasattr(hook, "feature_layer"))

@@ -17,8 +17,8 @@ import numpy.typing as npt
 from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX, NO_EXAMPLES
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
 from fedsim.core.column_blocks import compute_dot, start_dot
-from fedsim.core.gpu_arrays import download
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
+from fedsim.core.gpu_arrays import download
 from fedsim.core.rng import Mask
 from fedsim.core.update_age import compute_update_ages, read_max_update_age
 from fedsim.participation.message_account import MessageHistory

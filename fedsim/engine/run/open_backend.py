@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.grid import NodeGrid, NoticeCallback, ignore_status_message
 from fedsim.clients import gpu, mkl, reproducible_numerics
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.core import PeerRule
 from fedsim.core.idle_cores import using_idle_cores
 from fedsim.core.run_files import RAY_LOG
-from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.run.server_device import open_server_device
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.run.auto_engine import PRETRAINED_FLOPS, choose_engine
 from fedsim.engine.run.gpu_hosts import (
@@ -39,6 +38,7 @@ from fedsim.engine.run.memory_capacity import (
     check_local_memory_capacity,
     estimate_memory_footprint,
 )
+from fedsim.engine.run.server_device import open_server_device
 from fedsim.participation.selector import get_adaptive_selector
 from fedsim.participation.simulator import ParticipationSimulator
 from fedsim.scenario import AutoEngine, FlowerEngine, MultiprocessEngine, RayEngine, SerialEngine

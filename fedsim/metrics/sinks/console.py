@@ -51,6 +51,7 @@ _KERNELS = {
     "native": "fedsim's C library",
     "sequential": "a plain PyTorch loop",
     "tuned_sequential": "a PyTorch loop with faster convolutions",
+    "graphs": "CUDA graphs",
     "dense": "batched matrix products",
     "vmap": "PyTorch's vmap",
     "quadratic": "exact gradients",

@@ -37,7 +37,12 @@ def seed_global_generators(key: int, device: torch.device = CPU) -> None:
     random.seed(key)
     np.random.seed(key % 2**32)  # noqa: NPY002
     for generator in _list_torch_generators(device):  # torch.manual_seed would take a hundred times as long.
-        generator.manual_seed(key % 2**63)
+        seed_torch_generator(generator, key)
+
+
+def seed_torch_generator(generator: torch.Generator, key: int) -> None:
+    """Seed one generator as `seed_global_generators` does."""
+    generator.manual_seed(key % 2**63)
 
 
 def was_torch_generator_reseeded(key: int) -> bool:
@@ -60,9 +65,14 @@ def _capture_generator_state(device: torch.device) -> tuple[Any, ...]:
 
 
 def _list_torch_generators(device: torch.device) -> list[torch.Generator]:
-    if device.type != "cuda":
+    # A graph cannot record a change of the GPU's generator. If the step depends on one, its replay fails the check.
+    if device.type != "cuda" or torch.cuda.is_current_stream_capturing():
         return [torch.default_generator]
+    return [torch.default_generator, get_gpu_generator(device)]
+
+
+def get_gpu_generator(device: torch.device) -> torch.Generator:
+    """Return the generator from which a GPU's operations draw by default."""
     # The default GPU generators exist only after CUDA is initialized.
     torch.cuda.init()  # type: ignore[no-untyped-call]
-    index = torch.cuda.current_device() if device.index is None else device.index
-    return [torch.default_generator, torch.cuda.default_generators[index]]
+    return torch.cuda.default_generators[torch.cuda.current_device() if device.index is None else device.index]

@@ -92,6 +92,13 @@ _ONE = torch.ones((), dtype=torch.float32, device="cpu")
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
 
 
+@cache
+def find_foreach(method: str) -> Callable[..., Any]:
+    """Return the function that applies a method of `Tensor` to a list of tensors in one call."""
+    function: Callable[..., Any] = _find(f"torch:_foreach_{method}")
+    return function
+
+
 def get_parameters(layer: nn.Module) -> dict[str, nn.Parameter | None]:
     """Return the dict of a layer's own parameters. Unlike `setattr`, it takes any tensor, and is fast."""
     return layer._parameters

@@ -1,0 +1,104 @@
+"""List the operations of a step, to find out whether a replay can stand for it."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedsim.clients.kernels.custom_model_check import summarize_error
+from fedsim.clients.kernels.step_hooks.checks import is_interruption
+from fedsim.models.modules import torch_private
+
+Operations = list[tuple[str, ...]]
+_WAITS = "the step reads a value from the GPU, as `.item()` or a branch on a tensor does"
+_COPIES = "the step copies a tensor between the CPU and the GPU"
+
+
+class NotReplayableError(Exception):
+    """A replay could give another result than Python. The message says why."""
+
+
+def rehearse(step: Callable[[], object], own: Sequence[Tensor]) -> Operations:
+    """Run a step, and return its operations with their scalars and shapes. Its results may round differently.
+
+    The model's `own` tensors are named by their position, so a faithful copy of the model gives the same list.
+    """
+    recorder = _Recorder(own)
+    try:
+        with _refusing_waits(), recorder:
+            step()
+    except Exception as error:
+        if is_interruption(error):
+            raise
+        cause = _WAITS if "synchroniz" in str(error) else f"recording the step fails: {summarize_error(error)}"
+        recorder.obstacle = recorder.obstacle or cause
+    if recorder.obstacle is not None:
+        raise NotReplayableError(recorder.obstacle)
+    return recorder.operations
+
+
+@contextmanager
+def _refusing_waits() -> Iterator[None]:
+    # A wait during a capture would leave CUDA's allocator and generator in a broken state.
+    before = torch.cuda.get_sync_debug_mode()
+    with warnings.catch_warnings(action="ignore"):  # PyTorch calls this mode a prototype.
+        torch.cuda.set_sync_debug_mode("error")
+    try:
+        yield
+    finally:
+        torch.cuda.set_sync_debug_mode(before)
+
+
+class _Recorder(torch_private.TorchDispatchMode):  # type: ignore[no-untyped-call]
+    def __init__(self, own: Sequence[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.operations: Operations = []
+        self.obstacle: str | None = None
+        self._positions = {_get_address(tensor): position for position, tensor in enumerate(own)}
+        self._positions.pop(0, None)
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        # Otherwise the first operation imports the compiler.
+        return False
+
+    def __torch_dispatch__(
+        self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        inputs = list(_flatten([*args, *(kwargs or {}).values()]))
+        tensors = [value for value in inputs if isinstance(value, Tensor)]
+        name = func.overloadpacket.__name__
+        if name in ("_to_copy", "copy_"):
+            devices = {tensor.device.type for tensor in tensors}
+            devices |= {value.type for value in inputs if isinstance(value, torch.device)}
+            if len(devices) > 1:
+                self.obstacle = _COPIES
+        if any(tensor.layout != torch.strided for tensor in tensors):
+            self.obstacle = "the step has a sparse tensor"
+        elif name != "detach":
+            self.operations.append((name, *map(self._describe, inputs)))
+        return func(*args, **(kwargs or {}))
+
+    def _describe(self, value: Any) -> str:
+        if not isinstance(value, Tensor):
+            return repr(value)
+        if value.is_cpu and not value.ndim:
+            return repr(value.item())
+        return f"{value.dtype} {value.shape} {value.stride()} {self._positions.get(_get_address(value))}"
+
+
+def _get_address(tensor: Tensor) -> int:
+    return tensor.untyped_storage().data_ptr() if tensor.layout == torch.strided else 0
+
+
+def _flatten(values: Sequence[Any]) -> Iterator[Any]:
+    for value in values:
+        if isinstance(value, list | tuple):
+            yield from value
+        else:
+            yield value
