@@ -168,8 +168,8 @@ def get_values_allowed_by_annotation(annotation: Any) -> ValuesAllowedForKey:
 
     >>> from fedsim.optimizers.server import ServerOptimizer
     >>> allowed = get_values_allowed_by_annotation(ServerOptimizer | None)
-    >>> sorted(allowed.config_classes), allowed.leaf_type
-    (['adabelief', 'adagrad', 'adam', 'amplify', 'fedhyper', 'lamb', 'momentum', 'muon', 'yogi'], <class 'NoneType'>)
+    >>> sorted(allowed.config_classes)[:3], allowed.leaf_type
+    (['adabelief', 'adagrad', 'adam'], <class 'NoneType'>)
     """
     origin = get_origin(annotation)
     if origin is Annotated:

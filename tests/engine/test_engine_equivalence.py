@@ -60,6 +60,7 @@ CASES: dict[str, dict[str, Any]] = {
     "large-model": {"strategy": {"name": "fedstale"}, **LARGE},
     "server-adam": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "adam"}}},
     "server-muon": {"strategy": {"name": "fedavg_muon"}},
+    "server-fixed-muon": {"strategy": {"name": "fedstale_recent", "server_optimizer": {"kind": "fixed_muon"}}},
     "server-lamb": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "lamb"}, "server_lr": 0.1}},
 }
 HOSTS = {"fedavg": (1, 2, 3), "fedstale": (1, 2, 3)}

@@ -159,12 +159,13 @@ def test_rolora_sends_one_factor_per_round(uplink):
     [
         {"strategy": {"name": "fedadam", "server_lr": 0.01, "server_weight_decay": 0.1}},
         {"strategy": {"name": "fedavg_muon"}},
+        {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "fixed_muon"}}},
         {"strategy": {"name": "mifa"}, "memory": {"dtype": "int8", "audit": 1}},
         {"strategy": {"name": "scaffold"}, "memory": {"audit": 1}},
         {"strategy": {"name": "fedvarp"}, "memory": {"audit": 1}, "uplink": {"codec": "sign", "feedback": "ef21"}},
         {"strategy": {"name": "fedavg", "server_noise": 1.0}, "client": {"clip_update": 0.1, "weight_decay": 0.1}},
     ],
-    ids=["server optimizer", "muon", "rounded memories", "correction", "compression", "noise"],
+    ids=["server optimizer", "muon", "fixed muon", "rounded memories", "correction", "compression", "noise"],
 )
 def test_the_paused_factor_does_not_change(sections):
     runs = [

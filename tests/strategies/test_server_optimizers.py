@@ -248,7 +248,7 @@ def test_a_schedule_that_the_server_cannot_follow_is_rejected(schedule: str, key
 
 
 def test_empty_round_leaves_the_model_unchanged() -> None:
-    for kind in ("adam", "adagrad", "yogi", "adabelief", "lamb", "momentum", "muon", "fedhyper"):
+    for kind in ("adam", "adagrad", "yogi", "adabelief", "lamb", "momentum", "muon", "fixed_muon", "fedhyper"):
         rule = FedAvg(server_optimizer=get_catalog()[kind]())
         with_empty = run_rule(rule, [[0, 1], [], [0, 1]])
         assert with_empty[1].tobytes() == with_empty[0].tobytes(), kind

@@ -29,7 +29,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 from math import sqrt
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import numpy as np
 from annotated_types import Ge, Lt
@@ -44,7 +44,28 @@ _get_thread_pools = cache(ThreadpoolController)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Muon(UpdateTransform):
+class MuonBase(UpdateTransform):
+    """The options, the state and the direction that `muon` and `fixed_muon` share."""
+
+    momentum: Annotated[float, Ge(0), Lt(1)] = 0.8
+    """The momentum coefficient."""
+    shrink: Annotated[float, Ge(0), Lt(1)] = 0.15
+    """A weight decay: each matrix also moves toward zero, by this fraction of the length of its step. At 1, it
+    could never grow."""
+
+    def init(self, params: Parameters) -> Moments:
+        return Moments(np.zeros(len(params)), np.zeros(0))
+
+    def compute_direction(self, first: Vector, weights: Parameters, matrix: Matrix) -> Vector:
+        """Return O / ||O|| - shrink W / ||W|| for one matrix, flattened, or zeros if its momentum is zero."""
+        if not first.any():
+            return first
+        direction = normalize(orthogonalize(first.reshape(matrix.sides)).ravel())
+        return direction - self.shrink * normalize(weights)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Muon(MuonBase):
     """Orthogonalize each layer's momentum on the server. This is fedsim's variant of Muon (Jordan et al. 2024).
 
     The step is about as long in a weak direction as in a strong one:
@@ -55,34 +76,44 @@ class Muon(UpdateTransform):
     """
 
     kind: Literal["muon"] = "muon"
-    momentum: Annotated[float, Ge(0), Lt(1)] = 0.8
-    """The momentum coefficient."""
-    shrink: Annotated[float, Ge(0), Lt(1)] = 0.15
-    """A weight decay: each matrix also moves toward zero, by this fraction of the length of its step. At 1, it
-    could never grow."""
-
-    def init(self, params: Parameters) -> Moments:
-        return Moments(np.zeros(len(params)), np.zeros(0))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:
         first = self.momentum * state.first + update  # m
         step = first.copy()
-        layout = server.layout or Layout((), ())
-        for index, shape in enumerate(layout.shapes):
-            part = slice(*layout.offsets[index : index + 2])
-            if len(shape) < 2 or not first[part].any():
-                continue
-            sides = (-1, shape[-1]) if _has_filters_last(layout, index) else (shape[0], -1)
-            direction = _normalize(orthogonalize(first[part].reshape(sides)).ravel())
-            step[part] = _compute_norm(first[part]) * (direction - self.shrink * _normalize(server.params[part]))
+        for part, matrix in list_tensors(server):
+            if matrix is not None:
+                direction = self.compute_direction(first[part], server.params[part], matrix)
+                step[part] = _compute_norm(first[part]) * direction
         return Moments(first, state.second), step
+
+
+class Matrix(NamedTuple):
+    """The two sides to which a tensor is reshaped, and how many filters or output units it has."""
+
+    sides: tuple[int, int]
+    rows: int
+
+
+def list_tensors(server: ServerStepInfo) -> list[tuple[slice, Matrix | None]]:
+    """Return each tensor's place in the flat vector, with its form as a matrix if it has two or more axes."""
+    layout = server.layout or Layout(("",), ((len(server.params),),))
+    tensors = []
+    for index, shape in enumerate(layout.shapes):
+        if len(shape) < 2:
+            matrix = None
+        elif _has_filters_last(layout, index):
+            matrix = Matrix((-1, shape[-1]), rows=shape[-1])
+        else:
+            matrix = Matrix((shape[0], -1), rows=shape[0])
+        tensors.append((slice(*layout.offsets[index : index + 2]), matrix))
+    return tensors
 
 
 def orthogonalize(matrix: Vector) -> Parameters:
     """Return a matrix with the same singular vectors, whose singular values are near 1 unless they were tiny."""
     if len(matrix) > matrix.shape[1]:
         return orthogonalize(matrix.T).T
-    scaled = _normalize(matrix.ravel()).reshape(matrix.shape)
+    scaled = normalize(matrix.ravel()).reshape(matrix.shape)
     # The momentum of a dead unit decays for ever, and products of subnormal numbers are very slow.
     x = np.where(np.abs(scaled) < _NEGLIGIBLE, 0, scaled).astype(np.float32)
     # The rounding of a product depends on the number of threads, which a Flower deployment does not limit.
@@ -106,6 +137,7 @@ def _compute_norm(vector: Vector) -> float:
     return sqrt(compute_dot(vector, vector))
 
 
-def _normalize(values: Vector | Parameters) -> Vector:
+def normalize(values: Vector | Parameters) -> Vector:
+    """Return a flat vector at a norm of 1, in float64. Zeros stay zeros."""
     vector = values.astype(np.float64, copy=False)
     return vector / (_compute_norm(vector) or 1.0)

@@ -19,7 +19,7 @@ from fedsim.core.config.explicit_keys import get_implied_defaults, list_implied_
 from fedsim.core.config.key_aliases import replace_key_aliases
 from fedsim.core.config.serialization import format_option_value_for_label, get_config_options, serialize_config_value
 from fedsim.core.strategy_traits import read_traits
-from fedsim.optimizers.server.muon import Muon
+from fedsim.optimizers.server.muon import MuonBase
 from fedsim.scenario import (
     STUDY_SECTIONS,
     Scenario,
@@ -386,7 +386,7 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
         if written >= {f"strategy.{key}" for key in get_config_options(entry, implied=False)}:
             written = set()
         own = written | {f"strategy.{key}" for key, _ in _list_non_default_options(entry)}
-        if isinstance(muon := getattr(entry, "server_optimizer", None), Muon):
+        if isinstance(muon := getattr(entry, "server_optimizer", None), MuonBase):
             # Choosing Muon leaves its options open.
             options = {field.name for field in fields(muon) if getattr(muon, field.name) != field.default}
             if written and node is not None:

@@ -7,20 +7,20 @@ from collections.abc import Mapping
 from fedsim.analysis.tuning import MOMENTUM
 from fedsim.core import ScenarioError
 from fedsim.optimizers.server.momentum import Momentum
-from fedsim.optimizers.server.muon import Muon
+from fedsim.optimizers.server.muon import MuonBase
 from fedsim.scenario import Scenario, override
 
 
 def read_momentum(scenario: Scenario) -> float:
     """Return the momentum of a method that `explain_no_momentum` accepts."""
     optimizer = getattr(scenario.strategy, "server_optimizer", None)
-    return optimizer.momentum if isinstance(optimizer, Momentum | Muon) else 0.0
+    return optimizer.momentum if isinstance(optimizer, Momentum | MuonBase) else 0.0
 
 
 def explain_no_momentum(scenario: Scenario) -> str | None:
     """Return why a method's momentum cannot be tuned, or None if it can."""
     optimizer = getattr(scenario.strategy, "server_optimizer", None)
-    if optimizer is not None and not isinstance(optimizer, Momentum | Muon):
+    if optimizer is not None and not isinstance(optimizer, Momentum | MuonBase):
         return "it has a server optimizer of another kind"
     try:
         override(scenario, [(MOMENTUM, 0.5)])

@@ -22,6 +22,7 @@ OPTIMIZERS = {
     },
     "server-momentum": optimizer("momentum"),
     "server-muon": optimizer("muon"),
+    "server-fixed_muon": optimizer("fixed_muon"),
     "server-fedhyper": optimizer("fedhyper"),
     "server-amplify": optimizer("amplify", period=2, factor=1.5),
 }
