@@ -43,13 +43,6 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         return ends, run.summary["peak_rss_bytes"]
 
 
-def plain(workload: Workload, rounds: int, data: Path, device: str) -> tuple[list[float], int]:
-    """Run FedAvg as a plain PyTorch loop in this process, which suits a GPU."""
-    from benchmarks.plain_rounds import PlainRounds
-
-    return PlainRounds(_module(workload), _describe(workload), data, device).run(rounds)
-
-
 def plain_without_fedsim(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
     """Run the plain loop on a CPU, in a process that never imports fedsim."""
     import torch
@@ -126,10 +119,10 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
     return ends, peaks[0]
 
 
-def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
+def pfl(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
     """Run FedAvg in pfl-research 0.6, in one process. The variable PFL names the folder where it is installed."""
     sys.path.append(os.environ["PFL"])
-    os.environ["PFL_PYTORCH_DEVICE"] = device
+    os.environ["PFL_PYTORCH_DEVICE"] = "cpu"
     import torch
     from pfl.aggregate.simulate import SimulatedBackend
     from pfl.algorithm.base import NNAlgorithmParams
@@ -149,8 +142,6 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
 
     class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl-research has no types here
         def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
-            if device == "cuda":
-                torch.cuda.synchronize()
             ends.append(time.time())
             return False, Metrics()
 
@@ -171,9 +162,9 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
 
     from benchmarks.plain_rounds import read_examples
 
-    x, y = read_examples(data, device)
+    x, y = read_examples(data, "cpu")
     users = FederatedDataset(user, get_user_sampler("random", range(workload.clients)))
-    net = Net().to(device)
+    net = Net()
     FederatedAveraging().run(
         NNAlgorithmParams(rounds, evaluation_frequency=10**6, train_cohort_size=workload.cohort, val_cohort_size=0),
         SimulatedBackend(users, users),

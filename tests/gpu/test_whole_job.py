@@ -47,11 +47,9 @@ def test_the_guide_scenario_equals_the_cpu_run_and_survives_an_interrupt():
 
 
 def test_the_benchmark_runs(capsys):
-    from benchmarks import gpu
-    from fedsim.clients.reproducible_numerics import restoring_gpu_settings
+    from benchmarks.gpu.__main__ import main
 
-    with restoring_gpu_settings():
-        gpu.main(["CIFAR-CNN", "--examples", "2", "--rounds", "1", "--seconds", "0", "--runs", "2"])
-    systems, lanes = (line.split("|")[2:-1] for line in capsys.readouterr().out.splitlines() if "CIFAR-CNN" in line)
-    assert all(float(seconds) > 0 for seconds in systems[:3])
-    assert lanes[-1].strip() == "yes"
+    main(["lenet", "lenet-advice", "lstm", "study", "--small"])
+    rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line.startswith("|")][2:]
+    assert len(rows) == 5
+    assert all(float(row[4]) >= 0 for row in rows)
