@@ -144,6 +144,9 @@ def _report_device(
         reference = results.random_reference if name == trials.RANDOM_TRIAL else references[name]
         outcome, text = trials.judge_trial(first, second, reference, may_loop=name in trials.LAYER_TRIALS)
         report.add(outcome, name, text)
+    if results.graphs:
+        outcome, text = trials.judge_graphs(results.graphs)
+        report.add(outcome, "graphs", text)
     if isinstance(results.speed, str):
         report.add(Outcome.FAILED, "speed", results.speed)
     else:

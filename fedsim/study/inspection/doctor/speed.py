@@ -17,8 +17,8 @@ BATCH_SIZE = 10
 CLASSES = 10
 SHAPE = (1, 28, 28)
 LR = 0.05
-ROUNDS = 4
-"""The first round warms up, and the median of the others counts."""
+ROUNDS = 7
+"""The first rounds warm up, so the median counts."""
 
 
 @dataclass(frozen=True)
@@ -27,11 +27,13 @@ class Speed:
 
     fedsim_s: float
     plain_s: float
+    graphs_s: float | None = None
 
     def __str__(self) -> str:
+        graphs = "" if self.graphs_s is None else f" {1000 * self.graphs_s:,.1f} ms with `client.kernel: graphs`,"
         return (
-            f"a round of a CNN takes {1000 * self.fedsim_s:,.1f} ms, and {1000 * self.plain_s:,.1f} ms in a plain "
-            f"PyTorch loop ({CLIENTS} clients, {STEPS} steps of {BATCH_SIZE} images of 28x28, one process)"
+            f"a round of a CNN takes {1000 * self.fedsim_s:,.1f} ms,{graphs} and {1000 * self.plain_s:,.1f} ms in a "
+            f"plain PyTorch loop ({CLIENTS} clients, {STEPS} steps of {BATCH_SIZE} images of 28x28, one process)"
         )
 
 
@@ -41,10 +43,12 @@ def measure_speed(device: str) -> Speed:
     x = random.random((CLIENTS * STEPS * BATCH_SIZE, *SHAPE), np.float32)
     y = random.integers(CLASSES, size=len(x))
     # The run comes first, because it limits this process to one thread.
-    return Speed(_time_fedsim(x, y, device), _time_plain_loop(x, y, device))
+    default = _time_fedsim(x, y, device, "auto")
+    graphs = _time_fedsim(x, y, device, "graphs") if device == "cuda" else None
+    return Speed(default, _time_plain_loop(x, y, device), graphs)
 
 
-def _time_fedsim(x: npt.NDArray[np.float32], y: npt.NDArray[np.int64], device: str) -> float:
+def _time_fedsim(x: npt.NDArray[np.float32], y: npt.NDArray[np.int64], device: str, kernel: str) -> float:
     from fedsim.engine.run.run import execute_run
     from fedsim.scenario import from_dict
 
@@ -53,7 +57,7 @@ def _time_fedsim(x: npt.NDArray[np.float32], y: npt.NDArray[np.int64], device: s
         "rounds": ROUNDS,
         "data": {"dataset": "npz", "path": "images.npz", "clients": CLIENTS, "partition": {"kind": "iid"}},
         "model": {"name": "cnn"},
-        "client": {"local_steps": STEPS, "batch_size": BATCH_SIZE, "lr": LR},
+        "client": {"local_steps": STEPS, "batch_size": BATCH_SIZE, "lr": LR, "kernel": kernel},
         "evaluate": {"every": ROUNDS},
         "engine": {"kind": "serial", "device": device},
     }

@@ -51,6 +51,7 @@ TRIALS: dict[str, dict[str, Any]] = {
 ENGINE_TRIAL = "FedVARP"
 RANDOM_TRIAL = "dropout"
 """Each kind of device draws other masks, so this trial's reference trains on the tested device."""
+GRAPH_TRIALS = ("CNN", "LSTM", "attention", "dropout", "BatchNorm")
 
 
 @dataclass(frozen=True)
@@ -73,9 +74,13 @@ Result = Trained | str
 
 @dataclass(frozen=True)
 class DeviceResults:
-    """Two results of each trial on one device. `driver` is the result of `confirm_real_gpu`."""
+    """Two results of each trial on one device. `driver` is the result of `confirm_real_gpu`.
+
+    `graphs` has, for a GPU, the results of that kernel and of the sequential one.
+    """
 
     trials: dict[str, tuple[Result, Result]]
+    graphs: dict[str, tuple[Result, Result]]
     driver: str | None
     random_reference: Result
     speed: Speed | str
@@ -87,7 +92,8 @@ def train(name: str, engine: Mapping[str, Any], **client: Any) -> Result:
     from fedsim.scenario import from_dict
 
     client = BASE["client"] | TRIALS[name].get("client", {}) | client
-    scenario = BASE | TRIALS[name] | {"engine": {"nodes": 2, **engine}, "client": client}
+    # TF32 rounds more than the tolerance allows.
+    scenario = BASE | TRIALS[name] | {"engine": {"nodes": 2, "tf32": False, **engine}, "client": client}
     try:
         with temporary_run_folder("fedsim-doctor-") as folder:
             run = execute_run(from_dict(scenario), out=folder)
@@ -130,8 +136,12 @@ def train_on_device(device: str) -> DeviceResults:
         # Under `auto`, PyTorch would silently replace a native library that computes wrongly.
         kernel = "native" if name == "CNN" and device == "cpu" and describe_library() else "auto"
         trials[name] = train(name, engine, kernel=kernel), train(name, engine, kernel=kernel)
+    graphs = {
+        name: (train(name, engine, kernel="graphs"), _train_reference(name, device))
+        for name in (GRAPH_TRIALS if device == "cuda" else ())
+    }
     reference = attempt(lambda: _train_random_reference(device))
-    return DeviceResults(trials, driver, reference, attempt(lambda: measure_speed(device)))
+    return DeviceResults(trials, graphs, driver, reference, attempt(lambda: measure_speed(device)))
 
 
 def judge_trial(first: Result, second: Result, reference: Result, *, may_loop: bool = False) -> tuple[Outcome, str]:
@@ -151,6 +161,18 @@ def judge_trial(first: Result, second: Result, reference: Result, *, may_loop: b
     if kernel == "sequential" and not may_loop:
         return Outcome.FAILED, f"{text}; the faster kernel was rejected: {first.training.partition('(')[2][:-1]}"
     return Outcome.OK if error <= TOLERANCE and not change else Outcome.FAILED, text
+
+
+def judge_graphs(results: Mapping[str, tuple[Result, Result]]) -> tuple[Outcome, str]:
+    """Require that each trial has used graphs, and has the bits of the sequential kernel."""
+    for name, (replayed, eager) in results.items():
+        if isinstance(replayed, str) or isinstance(eager, str):
+            return Outcome.FAILED, f"{name}: {replayed if isinstance(replayed, str) else eager}"
+        if not replayed.training.startswith("graphs"):
+            return Outcome.FAILED, f"{name}: {replayed.training}"
+        if difference := replayed.measure_difference(eager):
+            return Outcome.FAILED, f"{name} differs from the sequential kernel by {difference:.0e}"
+    return Outcome.OK, f"the bits of the sequential kernel, with {', '.join(results)}"
 
 
 def judge_engine(result: Result, serial: list[Result]) -> tuple[Outcome, str]:
