@@ -153,7 +153,7 @@ class Evaluator:
         self.data = data
         self._config = config
         self._seed = seed
-        self._is_on_worker = False
+        self._is_split = False
         self._batch_size = batch_size
         self._sized_for = sized_for or str(self._device)
         self._quadratic = None
@@ -356,8 +356,8 @@ class Evaluator:
         """Run all `count` parts of an evaluation in this process, and return their results in order."""
         return job(self, range(count)).results
 
-    def evaluate_chunks_on_worker(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
-        """Run a part of an evaluation in a worker process, and convert exceptions to errors with a clear message.
+    def evaluate_chunks_on_worker(self, job: EvaluationJob, chunks: range, count: int) -> EvaluationChunkResults:
+        """Run some of the `count` parts of an evaluation in a worker, and give its exceptions a clear message.
 
         Raises
         ------
@@ -365,7 +365,7 @@ class Evaluator:
         ScenarioError : an operation has no deterministic GPU implementation.
         PluginError : user code raised an error.
         """
-        self._is_on_worker = True
+        self._is_split = len(chunks) < count
         try:
             with gpu.translate_gpu_errors("while evaluating"):
                 began = perf_counter()
@@ -635,7 +635,7 @@ class Evaluator:
             self._load_model(list_trainable_parameters(self._module), values, buffers)
 
             def is_unchanged() -> bool:
-                if not self._is_on_worker:  # Nobody asks, and a GPU would have to answer.
+                if not self._is_split:  # Nobody asks, and a GPU would have to answer.
                     return True
                 if self._is_custom and random_generators.has_used_randomness_since_seeding(self._key, self._device):
                     return False

@@ -19,6 +19,7 @@ from fedsim.clients.custom.flat_vector_module import FlatVectorModule
 from fedsim.clients.custom.kernel import CustomTrainingFactory, CustomTrainingInputs, UserTrainingCodeKernel
 from fedsim.clients.device_arrays import view_tensor_as_array
 from fedsim.clients.fisher_by_layer import compute_fisher_by_layer
+from fedsim.clients.gpu import get_gpu_memory_bytes
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.data_loading import (
     ExampleSource,
@@ -81,8 +82,9 @@ from fedsim.task.whole_output import takes_whole_output
 
 _GROUP_BYTES = 1 << 22
 """If clients train one at a time, the total size of the updates that are collected before they are summed."""
-_GPU_VECTORS_PER_CLIENT = 6
-"""On a GPU, `client.lane_bytes` limits that group. A client has its update, stored vectors, and their copies."""
+_GPU_PARTS = 16
+_GPU_VECTORS_PER_CLIENT = 4
+"""On a GPU, that group takes one part of the memory. A client has its update, a stored vector, and their copies."""
 
 
 def check_update_clipping(bound: float | None, layout: Layout) -> None:
@@ -192,11 +194,11 @@ class Trainer:
         """The features of a frozen backbone, if clients train on them."""
         self.library_problem = factory.library_problem
         """Why this process lacks the native library, if only that keeps it from training."""
-        # The sequential kernel's results do not depend on the number of clients per call, so only memory limits it.
         budget = _GROUP_BYTES
         if self._device.type == "cuda":
+            # The groups decide how the sums round, so they are the same for any number of hosts or slots.
             vectors = _GPU_VECTORS_PER_CLIENT + create_optimizer(work).num_state_vectors
-            budget = (work.lane_bytes or LANE_BYTES["cuda"]) // vectors
+            budget = min(LANE_BYTES["cuda"], get_gpu_memory_bytes() // _GPU_PARTS) // vectors
         fitting = count_clients_fitting_in_memory(budget, 4 * (self.layout.size + self.layout.buffers.read_only))
         self.clients_per_call = fitting if self.kernel_choice.is_sequential else self.kernel_choice.lane_size
         plain = self._module_buffers is None and not config.find_paused_tensors(self.layout, 1)

@@ -76,6 +76,12 @@ class Arithmetic:
         """Upload a part of a message that is in RAM once for all its readers, if it fits."""
         return self.keep(array) if get_gpu_tensor(array) is None else array
 
+    def limit_rows(self, count: int) -> int:
+        """Return how many of `count` models to work on at once. Nothing is summed over them, so no bit changes."""
+        while self.device.is_gpu and count > 1 and not self.device.has_free_memory(4 * count * self.tensors.size):
+            count //= 2
+        return count
+
     def create_sum(self, size: int) -> Vector:
         return np.zeros(size)
 

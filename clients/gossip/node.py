@@ -236,7 +236,7 @@ class GossipNode(Node):
         found = AveragingVarianceStatistics.allocate(len(merges), len(self.tensors.names))
         blocks = self.tensors.split_for_cache(len(merges))
         if isinstance(self.arithmetic, GpuArithmetic):
-            step = self.trainer.clients_per_call
+            step = self.arithmetic.limit_rows(self.trainer.clients_per_call)
             blocks = [slice(first, first + step) for first in range(0, len(merges), step)]
         for block in blocks:
             found.set_rows(block, self._merge_and_store(round, rows.clients[block], merges[block]))

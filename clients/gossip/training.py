@@ -65,7 +65,10 @@ class OwnModelTraining:
     def _split(self) -> list[slice]:
         """On a GPU, load only the models of one lane at a time."""
         count = len(self.arrays["clients"])
-        step = self.node.trainer.clients_per_call if self.arithmetic.device.is_gpu else count
+        trainer = self.node.trainer
+        step = trainer.clients_per_call if self.arithmetic.device.is_gpu else count
+        if trainer.kernel_choice.is_sequential:
+            step = self.arithmetic.limit_rows(step)
         return [slice(first, first + step) for first in range(0, count, step)]
 
     def _prepare_batch(self, rows: slice) -> PreparedTrainingTask:

@@ -151,10 +151,6 @@ class KernelFactory:
         if sample is None:
             self.module.to(self.device)
             sample = self._read_trial_batch()
-        # In a very deep network, PyTorch's own rounding exceeds the check's tolerance. The tests cover these models.
-        is_standard = isinstance(config, NormalizedNetwork) and not loss.is_custom
-        if is_standard and self.device.type == "cpu":
-            return choice
         if self.device.type == "cuda" and check is not None and check.is_stateful and self.work.kernel != "graphs":
             from fedsim.clients.kernels.lanes.stateful_check import choose_stateful_lanes
 
@@ -195,7 +191,11 @@ class KernelFactory:
         return choice
 
     def _create_check(self, x: torch.Tensor, y: torch.Tensor) -> KernelCorrectnessCheck:
-        return KernelCorrectnessCheck(self.module, self.loss, self.module_buffers, x, y, self.seed, self.build)
+        is_users = self.config.is_custom_module and not isinstance(self.config, NormalizedNetwork)
+        is_built_in = not (is_users or self.loss.is_custom)
+        return KernelCorrectnessCheck(
+            self.module, self.loss, self.module_buffers, x, y, self.seed, self.build, is_built_in
+        )
 
     def _read_trial_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data, on which a custom model or loss can be tested."""

@@ -232,7 +232,8 @@ def measure_saved_activation_bytes(module: nn.Module, input_shape: tuple[int, ..
         if storage.data_ptr() not in seen:
             seen.add(storage.data_ptr())
             total += storage.nbytes()
-        return tensor
+        # A saved output would refer to itself, and keep the weights alive forever.
+        return tensor.detach()
 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
         result = module(_make_dummy_input_batch(module, input_shape, tokens))

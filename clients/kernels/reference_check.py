@@ -70,6 +70,7 @@ class KernelCorrectnessCheck:
     x, y : one batch of examples on the module's device.
     seed : the seed that the kernels use.
     build_kernel : builds a chosen kernel for some data and training settings.
+    is_built_in : whether the model and the loss are fedsim's. Then only an error that rounding cannot explain counts.
     """
 
     module: nn.Module
@@ -79,11 +80,16 @@ class KernelCorrectnessCheck:
     y: Tensor
     seed: int
     build_kernel: Callable[[KernelChoice, ClientData, LocalTrainingConfig], Kernel]
+    is_built_in: bool = False
 
     def verify_kernel_or_choose_slower(self, choice: KernelChoice) -> KernelChoice:
         """Return the chosen training kernel if it matches a plain PyTorch loop, or else a slower one that does."""
         # The trial has only two clients, which must not be left to the plain loop.
-        problem = self.find_mismatch_with_pytorch(replace(choice, min_batched_clients=1))
+        batched = replace(choice, min_batched_clients=1)
+        problem = self.find_mismatch_with_pytorch(batched)
+        if problem is not None and self.is_built_in:
+            # Rounding may have flipped one ReLU, which does not happen again with other inputs.
+            problem = self._nudge().find_mismatch_with_pytorch(batched)
         if problem is None:
             return choice
         for fallback in _list_fallback_kernels(choice, problem):
@@ -127,11 +133,10 @@ class KernelCorrectnessCheck:
                     raise
                 return f"the {choice.kernel} kernel fails on this model: {summarize_error(error)}"
             name = next(filter(None, map(self._find_difference, actual, expected)), None)
-            if name is not None and choice.native is not None:
+            if name is not None and (choice.native is not None or self.is_built_in):
                 # In a deep network, any rounding flips many ReLUs. Measure what that does to PyTorch's own update.
-                name = self._find_difference(
-                    actual[0], expected[0], self._nudge()._train_reference(work, 0, len(self.x))
-                )
+                nudged = [self._nudge()._train_reference(work, client, count) for client, count in enumerate(counts)]
+                name = next(filter(None, map(self._find_difference, actual, expected, nudged)), None)
             if name is not None:
                 return f"the {choice.kernel} kernel and torch.optim update {name} differently"
             if choice.native is not None and not self._evaluates_natively_as_pytorch():
@@ -141,8 +146,9 @@ class KernelCorrectnessCheck:
     def _nudge(self) -> KernelCorrectnessCheck:
         if not self.x.is_floating_point():
             return self
-        random_generators.seed_global_generators(self.seed)
-        return replace(self, x=self.x * (1 + _NUDGE * torch.randn_like(self.x)))
+        with random_generators.restoring_generators(self.x.device):
+            random_generators.seed_global_generators(self.seed, self.x.device)
+            return replace(self, x=self.x * (1 + _NUDGE * torch.randn_like(self.x)))
 
     def _evaluates_natively_as_pytorch(self) -> bool:
         def predict(forward: Callable[[Tensor], Tensor], x: Tensor) -> Tensor:

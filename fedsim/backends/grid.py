@@ -202,6 +202,10 @@ class NodeGrid(FlowerGridWithFixedNodes):
             **({"chosen": self.choice_reason} if self.choice_reason else {}),
         }
 
+    def describe_training(self) -> str:
+        """Return how the clients have trained so far. The kernel `graphs` learns that only while it trains."""
+        return str(self.describe_backend_settings()["training"])
+
     def count_placements(self) -> dict[str, int]:
         """Return counts of where clients have trained so far, for `engine` in summary.json."""
         return {}

@@ -258,13 +258,17 @@ class Host:
         """Train the lanes of several nodes in one pass, and return each node's reply."""
         return list(finish_training_tasks(started, self.lane_batcher.train(collect_lanes_to_train_together(started))))
 
+    def describe_training(self) -> str:
+        """Return how clients train on this host."""
+        return self.trainer.describe()
+
     def get_lane_size(self) -> int:
         """Return how many clients train together on this host's device."""
         return self.trainer.kernel_choice.lane_size
 
-    def evaluate(self, job: EvaluationJob, chunks: range) -> EvaluationChunkResults:
+    def evaluate(self, job: EvaluationJob, chunks: range, count: int) -> EvaluationChunkResults:
         """Run a part of an evaluation, such as some test batches."""
-        return self._evaluator().evaluate_chunks_on_worker(job, chunks)
+        return self._evaluator().evaluate_chunks_on_worker(job, chunks, count)
 
     def try_writing(self, folder: str) -> str:
         """Return why this host cannot write to a folder, or "" if it can."""

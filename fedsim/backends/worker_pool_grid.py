@@ -497,6 +497,12 @@ class WorkerPoolGrid(NodeGrid):
             "training": self.hosts.training,
         }
 
+    def describe_training(self) -> str:
+        if not self.hosts.training.startswith("graphs"):
+            return str(self.hosts.training)
+        lines = self.call_hosts("describe_training", dict.fromkeys(range(self.num_hosts), ())).values()
+        return str(min(lines, key=lambda line: line.startswith("graphs")))
+
     def count_placements(self) -> dict[str, int]:
         """Return how often a client has trained on another host than its node's."""
         return {"moved_clients": self.moved_clients}

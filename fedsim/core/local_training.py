@@ -77,14 +77,14 @@ class LocalTrainingConfig(TracksExplicitKeys):
     """FedProx (Li et al. 2020, eq. 2): adds mu * (w - w_global) to every gradient."""
     lane: Annotated[int, Ge(1)] | Literal["auto"] = "auto"
     """How many clients train together in one batched operation. 1 trains them one at a time, and `auto` chooses from
-    the model and the device type.
+    the model and the device type. With `kernel: graphs`, this is the largest number of slots.
     """
     lane_bytes: Annotated[int, Ge(1)] | None = None
     """Memory budget in bytes for `lane: auto`. The default depends only on the device type."""
     kernel: Literal["auto", "native", "torch", "graphs"] = field(default="auto", metadata=ADDED_LATER)
     """What computes local training and evaluation: `native` is fedsim's C library for CPUs, `torch` is PyTorch, and
-    `graphs` is PyTorch with [CUDA graphs](how-to/gpus.md#train-many-clients-at-once). `auto` takes the fastest that can
-    run the model. They differ only in rounding.
+    `graphs` is PyTorch with [CUDA graphs](how-to/gpus.md#train-many-clients-at-once). `auto` takes the faster of the
+    first two that can run the model. They differ only in rounding.
     """
     timeout_s: Annotated[float, Gt(0)] | None = None
     """Time limit in seconds for one client's training. A client that exceeds it counts as failed."""
@@ -142,7 +142,7 @@ class LocalTrainingConfig(TracksExplicitKeys):
     ignore but client hooks see. It holds 0 instead in a regression. It also does if the masks have no ignored pixels
     and the run has a custom loss, training loop or `ClientData`, which might not expect -100."""
     began_on_pytorch: bool = field(default=False, repr=False, metadata={"internal": True})
-    """Whether `kernel: auto` must stay with PyTorch's kernels, because the run began on them."""
+    """Whether `kernel: auto` must stay with PyTorch's kernels, because the run began on them or uses a GPU."""
     caches_features: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether clients may train on the cached features of a frozen backbone, because no hook needs their inputs."""
     has_plain_steps: bool = field(default=False, repr=False, metadata={"internal": True})

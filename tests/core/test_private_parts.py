@@ -91,6 +91,7 @@ def test_operations_on_lists_equal_the_public_ones():
     assert torch_private.flatten_tensors(a + b).tolist() == [1, 2, 4, 8]
     assert torch_private.foreach_sub(torch_private.foreach_add(a, b, alpha=2), b)[0].tolist() == [5, 10]
     version = torch_private.get_version(a[0])
+    assert torch_private.find_foreach("sqrt")([torch.tensor([4.0])])[0].tolist() == [2]
     torch_private.foreach_copy_(a, b)
     torch_private.foreach_mul_(a, 2)
     torch_private.foreach_add_(a, b)

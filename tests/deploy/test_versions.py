@@ -24,8 +24,12 @@ RUNTIME = [
 ]
 UV = [sys.executable, "-m", "uv", "--quiet"]
 
-# The tests closest to the declared packages: commands, figures, statistics, the service, the store and the trackers.
+# The tests closest to the declared packages: kernels, commands, figures, statistics, the service, the store, trackers.
 TESTS_FOR_THE_LOWEST_VERSIONS = [
+    "tests/clients/test_plain_loop.py",
+    "tests/clients/test_kernels.py",
+    "tests/clients/test_step_hooks.py",
+    "tests/clients/test_torch_optim.py",
     "tests/metrics/test_store.py",
     "tests/metrics/test_postgres.py",
     "tests/metrics/test_trackers.py",
@@ -68,6 +72,7 @@ def test_a_dependency_has_a_lower_bound_and_a_pinned_version_that_it_allows(requ
         ("pydantic", "2.13.0", False),  # `fedsim serve` cannot be imported with these two
         ("prometheus-client", "0.22.1", False),
         ("wandb", "0.19.9", False),  # has no reinit="create_new"
+        ("psutil", "5.9.8", False),  # touches every mount when it lists them
         ("flwr", "1.42.0", True),
         ("torch", "99.0", True),  # installing fedsim must not downgrade PyTorch
         ("ray", "2.55.1", True),

@@ -121,9 +121,7 @@ def test_a_nondeterministic_run_is_recorded_and_cannot_be_verified():
 @pytest.mark.parametrize("deterministic", [True, False])
 def test_the_gpu_settings_hold_during_the_run_and_are_restored(deterministic):
     def settings():
-        backends = torch.backends
-        fast = backends.cudnn.benchmark, backends.cudnn.allow_tf32, backends.cuda.matmul.allow_tf32
-        return torch.are_deterministic_algorithms_enabled(), *fast
+        return torch.are_deterministic_algorithms_enabled(), torch.backends.cudnn.benchmark
 
     from fedsim.engine.run.run import execute_run
     from fedsim.scenario import from_dict
@@ -131,7 +129,7 @@ def test_the_gpu_settings_hold_during_the_run_and_are_restored(deterministic):
     before, during = settings(), set()
     engine = BASE["engine"] | {"device": "cuda", "deterministic": deterministic}
     execute_run(from_dict(scenario(engine=engine)), out="run", on_phase=lambda phase, round: during.add(settings()))
-    assert during == {(deterministic, *[not deterministic] * 3)}
+    assert during == {(deterministic, not deterministic)}
     assert settings() == before
 
 

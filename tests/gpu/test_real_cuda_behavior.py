@@ -75,7 +75,7 @@ def test_fp32_precision_is_overridden_during_a_run_and_restored(place):
     """
     before, owner.fp32_precision = owner.fp32_precision, chosen
     try:
-        run(custom(check))
+        run(custom(check), engine__tf32=False)
         assert owner.fp32_precision == chosen
     finally:
         owner.fp32_precision = before
@@ -89,7 +89,7 @@ def test_tf32_does_not_make_the_checks_choose_a_slower_kernel():
     """
     source = custom(noise)
     del source["client"]["lane"]
-    exact, fast = (run(source, engine__deterministic=choice)["engine"]["training"] for choice in (True, False))
+    exact, fast = (run(source, engine__tf32=choice)["engine"]["training"] for choice in (False, True))
     assert "vmap" in exact
     assert fast == exact
 

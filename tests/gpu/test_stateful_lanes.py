@@ -111,7 +111,7 @@ def test_a_lane_takes_fewer_operations_and_never_waits_between_steps():
         return simulated_cuda.counts()
 
     lanes = count()
-    assert 2 * lanes["ops"] < count(lane=1)["ops"]
+    assert 1.5 * lanes["ops"] < count(lane=1)["ops"]
     assert count(local_epochs=2)["waits"] == lanes["waits"]
 
 

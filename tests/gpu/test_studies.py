@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.scenario import from_dict
 from fedsim.study.execution import workers
 from fedsim.study.execution.lanes import group_runs_for_batching
@@ -54,6 +55,8 @@ def test_a_study_with_device_auto_is_planned_like_one_with_cuda(kind):
 def test_nondeterministic_runs_are_batched(client, saving, monkeypatch):
     # The runs stay in this process, with its counters.
     monkeypatch.setattr(workers, "list_python_objects", lambda scenario: True)
+    # The check of each run's kernel has products too.
+    monkeypatch.setattr(KernelCorrectnessCheck, "find_mismatch_with_pytorch", lambda *_: None)
     products = []
     for out, deterministic in (("exact", True), ("batched", False)):
         simulated_cuda.reset()

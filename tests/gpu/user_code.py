@@ -1,10 +1,14 @@
 """Models, losses, metrics and local training as users write them, for the GPU tests."""
 
+from dataclasses import dataclass
+
+import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional
 
 from fedsim import LocalTrainingResult
+from fedsim.core import LinearSum, Rule
 
 
 def chain():
@@ -147,3 +151,17 @@ class TakesAnyGpu:
 class Hungry:
     def train(self, module, batches, start, round, rng, state):
         return LocalTrainingResult(torch.zeros(1 << 50, device="cuda")[: len(start)])
+
+
+@dataclass(frozen=True, kw_only=True)
+class NumpyRule(Rule):
+    def start(self, params, population):
+        assert type(params) is np.ndarray
+        return population
+
+    def ask(self, state, cohort):
+        return {"update": LinearSum(state.weights[cohort.clients])}
+
+    def step(self, state, cohort, sums):
+        assert type(sums["update"]) is np.ndarray
+        return state, sums["update"] / state.weights[cohort.clients].sum() if len(cohort) else None

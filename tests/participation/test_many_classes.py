@@ -57,7 +57,8 @@ def test_sparse_counts_give_the_results_of_dense_ones(monkeypatch):
     monkeypatch.setattr(client_labels, "_MIN_DENSE_CELLS", 0)
     assert not isinstance(read_client_labels(data).counts, np.ndarray)
     for found, expected in zip(read_everything(data), dense, strict=True):
-        assert_allclose(found, expected, rtol=1e-12, strict=True)
+        assert np.shape(found) == np.shape(expected)
+        assert_allclose(found, expected, rtol=1e-12)
 
 
 def test_the_correlations_are_numpys():

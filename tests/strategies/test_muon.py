@@ -78,6 +78,7 @@ def test_a_matrix_of_low_rank_has_the_plain_step_at_any_scale(scale):
     assert_near(step(update, weights), plain_step(update, weights))
 
 
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs PyTorch 2.9")
 @pytest.mark.parametrize("shape", [(16, 150), (84, 120), (50, 10)])
 def test_the_orthogonalization_agrees_with_pytorchs_muon(shape):
     matrix, weight = draw(*shape), torch.zeros(shape, requires_grad=True)

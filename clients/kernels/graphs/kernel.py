@@ -36,8 +36,8 @@ MAX_SLOTS = 16
 """The number of slots under `lane: auto`, if the memory allows."""
 
 
-class _HookFailedError(Exception):
-    """A hook has returned NaN or infinity in a replay."""
+class _RepeatEagerlyError(Exception):
+    """The group must train again, on the original module and without graphs."""
 
 
 class GraphKernel(SequentialKernel):
@@ -77,8 +77,9 @@ class GraphKernel(SequentialKernel):
                 if not self._is_eager:
                     self._add_slots(len(clients))
                 return super().train(params, clients, round, optimizer_state, adjustments)
-            except _HookFailedError:
-                # The eager steps name the hook.
+            except _RepeatEagerlyError:
+                if self.obstacle is not None:
+                    self._give_up(self.obstacle)
                 self._is_eager = True
                 continue
             except torch.OutOfMemoryError:
@@ -151,6 +152,9 @@ class GraphKernel(SequentialKernel):
                     stack.enter_context(slot.open_group(hooks))
                 steps[slot] += count
                 reports.append(slot.train_row(group, row, hooks))
+                if watch.obstacle is not None and slot is not self.slots[0]:
+                    # The copy may be unfaithful, as it is if a closure reads the original's weights.
+                    raise _RepeatEagerlyError
         if not self._slot_bytes and watch.operations:
             self._slot_bytes = max(0, torch.cuda.memory_reserved(self._device) - reserved) + 12 * self._layout.size
         if hooks is not None:
@@ -165,4 +169,5 @@ class GraphKernel(SequentialKernel):
         if is_checked and torch.stack([slot.doubt for slot in self.slots]).sum().isnan():
             for slot in self.slots:
                 slot.doubt.zero_()
-            raise _HookFailedError
+            # The eager steps name the hook.
+            raise _RepeatEagerlyError

@@ -633,7 +633,7 @@ class Experiment:
         return HostSettings(
             model=self.scenario.model,
             # A host may have the library although this process lacks it.
-            work=work if self.native_library else replace(work, kernel="torch"),
+            work=work if self.native_library else replace(work, began_on_pytorch=True),
             library=self.native_library and describe_build(),
             mkl_branch=mkl.fix_branch(),
             seed=self.scenario.seed,

@@ -84,7 +84,7 @@ class EvaluationOnWorkers:
     def _evaluate(self, job: EvaluationJob, count: int) -> list[EvaluationChunkResults]:
         shares = split_by_speed(count, self._grid.list_host_speeds()) if self._can_split else [count]
         chunks = [range(*ends) for ends in pairwise(accumulate(shares, initial=0))]
-        calls = {host: (job, part) for host, part in enumerate(chunks) if part}
+        calls = {host: (job, part, count) for host, part in enumerate(chunks) if part}
         results = self._grid.call_hosts("evaluate", calls)
         return [results[host] for host in calls]
 

@@ -336,6 +336,8 @@ class RunSession:
             self.startup_s = time.perf_counter() - self.start_time
             try:
                 yield from self._train_with_rollback(loop)
+                with suppress(FedsimError):  # The results are complete without a host that is lost now.
+                    self.engine_description["training"] = grid.describe_training()
                 # Shutting down hosts takes a while, and a signal could save nothing more.
                 shutdown.enter_context(self.signals.defer_signals())
             except KeyboardInterrupt:

@@ -193,12 +193,13 @@ class ModuleBuffers:
         Buffers that the vector omits, such as non-persistent ones, are compared with their initial values.
         """
         parts = torch.split(before, [initial.numel() for _, _, _, initial in self._stored])
-        changed = [
-            key
+        differs = [
+            _differs(torch_private.get_buffers(layer)[key], _decode_buffer(part.view(initial.shape), initial))
             for (layer, key, _, initial), part in zip(self._stored, parts, strict=True)
-            if (current := torch_private.get_buffers(layer)[key]) is None
-            or not torch.equal(current.detach(), _decode_buffer(part.view(initial.shape), initial))
         ]
+        # A GPU answers once for all buffers.
+        answers = torch.stack(differs).tolist() if differs else []
+        changed = [key for (_, key, _, _), answer in zip(self._stored, answers, strict=True) if answer]
         return changed + [
             key
             for layer, key, tensor, _, version in self._others
@@ -248,6 +249,12 @@ def _encode_buffer(current: Tensor, initial: Tensor) -> Tensor:
     if current.dtype == initial.dtype and current.dtype in _WIDE_INTEGERS:  # float64 is exact only up to 2^53.
         return (current.view(torch.int64) - initial.view(torch.int64)).float()
     return (current.double() - initial.double()).float()
+
+
+def _differs(current: Tensor | None, saved: Tensor) -> Tensor:
+    if current is None or current.shape != saved.shape:
+        return saved.new_ones((), dtype=torch.bool)
+    return (current.detach() != saved).any()
 
 
 def _decode_buffer(part: Tensor, initial: Tensor) -> Tensor:

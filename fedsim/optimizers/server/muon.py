@@ -26,16 +26,17 @@ the bias or the normalization after it, and takes the filters as the rows.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cache
-from math import sqrt
 from typing import Annotated, Literal, NamedTuple
 
 import numpy as np
 from annotated_types import Ge, Lt
 from threadpoolctl import ThreadpoolController
 
-from fedsim.core.column_blocks import compute_dot
+from fedsim.core.column_blocks import start_dot
+from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.core.model_layout import Layout
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
@@ -58,10 +59,9 @@ class MuonBase(UpdateTransform):
 
     def compute_direction(self, first: Vector, weights: Parameters, matrix: Matrix) -> Vector:
         """Return O / ||O|| - shrink W / ||W|| for one matrix, flattened, or zeros if its momentum is zero."""
-        if not first.any():
-            return first
-        direction = normalize(orthogonalize(first.reshape(matrix.sides)).ravel())
-        return direction - self.shrink * normalize(weights)
+        direction = orthogonalize(first.reshape(matrix.sides)).ravel().astype(np.float64)
+        length = _compute_norm(direction)
+        return _divide(direction, length) - self.shrink * np.sign(length) * normalize(weights)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +99,7 @@ def list_tensors(server: ServerStepInfo) -> list[tuple[slice, Matrix | None]]:
     layout = server.layout or Layout(("",), ((len(server.params),),))
     tensors = []
     for index, shape in enumerate(layout.shapes):
-        if len(shape) < 2:
+        if len(shape) < 2 or 0 in shape:
             matrix = None
         elif _has_filters_last(layout, index):
             matrix = Matrix((-1, shape[-1]), rows=shape[-1])
@@ -117,7 +117,7 @@ def orthogonalize(matrix: Vector) -> Parameters:
     # The momentum of a dead unit decays for ever, and products of subnormal numbers are very slow.
     x = np.where(np.abs(scaled) < _NEGLIGIBLE, 0, scaled).astype(np.float32)
     # The rounding of a product depends on the number of threads, which a Flower deployment does not limit.
-    with _get_thread_pools().limit(limits=1, user_api="blas"):
+    with nullcontext() if is_on_gpu(x) else _get_thread_pools().limit(limits=1, user_api="blas"):
         for _ in range(5):
             gram = x @ x.T  # A
             # A is symmetric, and NumPy multiplies a matrix by its transpose in half the time.
@@ -133,11 +133,18 @@ def _has_filters_last(layout: Layout, index: int) -> bool:
     return may_be_keras and shape[0] != shape[-1] and layout.shapes[index + 1 : index + 2] == (shape[-1:],)
 
 
-def _compute_norm(vector: Vector) -> float:
-    return sqrt(compute_dot(vector, vector))
+def _compute_norm(vector: Vector) -> Vector:
+    norm: Vector = np.sqrt(start_dot(vector, vector))
+    return norm
+
+
+def _divide(vector: Vector, norm: Vector) -> Vector:
+    # A branch would wait for a GPU.
+    quotient: Vector = vector / (norm + (norm == 0))
+    return quotient
 
 
 def normalize(values: Vector | Parameters) -> Vector:
     """Return a flat vector at a norm of 1, in float64. Zeros stay zeros."""
     vector = values.astype(np.float64, copy=False)
-    return vector / (_compute_norm(vector) or 1.0)
+    return _divide(vector, _compute_norm(vector))

@@ -1,0 +1,39 @@
+"""`engine.tf32` decides a GPU's precision, and stored runs keep theirs."""
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+import fedsim
+from fedsim.core.file_formats import KEY
+from tests.gpu.scenarios import run, scenario
+
+
+def read_flags():
+    return torch.backends.cudnn.allow_tf32, torch.backends.cuda.matmul.allow_tf32
+
+
+@pytest.mark.parametrize("deterministic", [True, False])
+@pytest.mark.parametrize(
+    ("tf32", "expected"), [(None, (True, False)), (True, (True, True)), (False, (False, False))], ids=str
+)
+def test_only_tf32_decides_the_precision(tf32, expected, deterministic):
+    before, during = read_flags(), set()
+    options = {"engine__tf32": tf32, "engine__deterministic": deterministic}
+    run(scenario(rounds=1), callbacks=lambda *_: during.add(read_flags()), **options)
+    assert during == {expected}
+    assert read_flags() == before
+
+
+@pytest.mark.parametrize("deterministic", [True, False])
+def test_a_run_of_release_0_13_resumes_with_its_precision(deterministic):
+    folder = Path(run(scenario(rounds=1, checkpoint={"every": 1}), engine__deterministic=deterministic)["folder"])
+    for path in folder / "summary.json", folder / "scenario.yaml":
+        text, count = re.subn(rf'({KEY}"?: )\d+', r"\g<1>12", path.read_text(), count=1)
+        assert count
+        path.write_text(text)
+    during = set()
+    fedsim.resume(folder, rounds=2, callbacks=lambda *_: during.add(read_flags()))
+    assert during == {(not deterministic, not deterministic)}
