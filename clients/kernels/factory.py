@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -226,8 +227,10 @@ class KernelFactory:
         options: dict[str, Any] = {"module_buffers": self.module_buffers, "running_stats_layers": norm_layers}
         options["is_custom"] = check is not _BUILT_IN
         if choice.is_sequential:
-            kind = SequentialKernel if choice.tuning is None else partial(OptimizedConvSequentialKernel, choice.tuning)
-            if choice.kernel == "graphs":
+            kind: Callable[..., SequentialKernel] = SequentialKernel
+            if choice.tuning is not None:
+                kind = partial(OptimizedConvSequentialKernel, choice.tuning)
+            elif choice.kernel == "graphs":
                 kind = partial(GraphKernel, MAX_SLOTS if work.lane == "auto" else work.lane)
             options["uses_backward"] = choice.uses_backward
             if choice.has_fast_dropout:

@@ -258,7 +258,7 @@ class SequentialKernel:
             )
             return
         width = batches.positions.shape[2]
-        steps = (tensor[row].split(width) for tensor in group.examples)
+        steps = (torch.split(tensor[row], width) for tensor in group.examples)
         for size, x, y in zip(batches.batch_sizes.get_client_batch_sizes(row), *steps, strict=False):
             yield self._copy_batch(x, y) if size == width else self._copy_batch(x[:size], y[:size])
 

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import fedsim
+from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.core.file_formats import KEY
 from tests.gpu.scenarios import run, scenario
 
@@ -28,12 +29,17 @@ def test_only_tf32_decides_the_precision(tf32, expected, deterministic):
 
 
 @pytest.mark.parametrize("deterministic", [True, False])
-def test_a_run_of_release_0_13_resumes_with_its_precision(deterministic):
-    folder = Path(run(scenario(rounds=1, checkpoint={"every": 1}), engine__deterministic=deterministic)["folder"])
-    for path in folder / "summary.json", folder / "scenario.yaml":
-        text, count = re.subn(rf'({KEY}"?: )\d+', r"\g<1>12", path.read_text(), count=1)
+def test_a_run_of_release_0_13_resumes_with_its_precision(deterministic, monkeypatch):
+    folder = Path(
+        run(scenario({"lane": 1}, rounds=1, checkpoint={"every": 1}), engine__deterministic=deterministic)["folder"]
+    )
+    for path in folder / ".run.json", folder / "scenario.yaml":
+        text, count = re.subn(rf'({KEY}"?: )\d+', r"\g<1>12", path.read_text())
         assert count
         path.write_text(text)
-    during = set()
-    fedsim.resume(folder, rounds=2, callbacks=lambda *_: during.add(read_flags()))
+    during, train = set(), SequentialKernel.train
+    monkeypatch.setattr(
+        SequentialKernel, "train", lambda *given, **more: during.add(read_flags()) or train(*given, **more)
+    )
+    fedsim.resume(folder, rounds=2)
     assert during == {(not deterministic, not deterministic)}

@@ -11,7 +11,7 @@ from torch import nn
 from fedsim.clients.kernels.graphs.rehearsal import NotReplayableError, Operations
 from fedsim.models.modules import random_generators, torch_private
 from fedsim.models.modules.buffers import ModuleBuffers
-from fedsim.models.modules.model_output_check import BUILTIN_MODULE_ATTRIBUTES
+from fedsim.models.modules.module_attribute_backup import BUILTIN_MODULE_ATTRIBUTES
 from fedsim.plugins.reachable_variables import collect_reachable_variables
 from fedsim.plugins.variable_change_detection import find_changed_variable_names, hash_variables
 from fedsim.task import Loss
