@@ -36,7 +36,7 @@ def test_a_run_of_release_0_13_resumes_with_its_precision(deterministic, monkeyp
     for path in folder / ".run.json", folder / "scenario.yaml":
         text, count = re.subn(rf'({KEY}"?: )\d+', r"\g<1>12", path.read_text())
         assert count
-        path.write_text(text)
+        path.write_text(re.sub(r',\s*"tf32": null|\n *tf32: null', "", text))
     during, train = set(), SequentialKernel.train
     monkeypatch.setattr(
         SequentialKernel, "train", lambda *given, **more: during.add(read_flags()) or train(*given, **more)
