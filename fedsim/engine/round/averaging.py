@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.clients.personal.trainer import find_full_model_trainer
 from fedsim.clients.training import Trainer
 from fedsim.engine.round.feature import RoundFeature, RunState
@@ -19,7 +18,6 @@ class AverageModels(RoundFeature):
     def __init__(self, loop: ServerLoop, window: int) -> None:
         self._loop = loop
         self._window = window
-        self._device = TrainingDevice(loop.grid.server_device)
         self._integers = tuple(_locate_integer_buffers(loop.experiment.trainer))
 
     def start(self, state: RunState[Any]) -> None:
@@ -28,7 +26,7 @@ class AverageModels(RoundFeature):
     def after_step(self, record: ServerRecord) -> None:
         state = self._loop.state
         model = self._loop.progress.server.params
-        state.average = self._device.move_array(state.average)
+        state.average = self._loop.device.move_array(state.average)
         move_average(state.average, model, record.number, self._window, self._integers)
 
 

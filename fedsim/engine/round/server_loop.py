@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.backends.grid import CollectedReplies, RoundWork
+from fedsim.clients.device_arrays import TrainingDevice
 from fedsim.core.contracts import SUMMED_DIAGNOSTICS, Parameters, RuleState
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.round.feature import RoundRecord
@@ -44,10 +45,11 @@ ServerRecord = RoundRecord[TrainingState, RoundResult]
 class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     """The loop in which `strategy` aggregates the clients' updates into a global model.
 
-    `evaluation_executor` is a thread that evaluates the model while the next round trains.
+    `evaluation_executor` is a thread that evaluates the model while the next round trains. `device` holds the model.
     """
 
     strategy: ServerStrategy
+    device: TrainingDevice
     evaluation_executor: Executor | None = None
     _rule_metrics: Mapping[str, float] = field(default_factory=dict)
     _is_finite: bool = True

@@ -286,13 +286,18 @@ def _describe_training(experiment: Experiment) -> dict[str, Any]:
 
 
 def create_training_loop(
-    experiment: Experiment, environment: ParticipationSimulator, overlap: Executor | None, **common: Any
+    experiment: Experiment,
+    environment: ParticipationSimulator,
+    overlap: Executor | None,
+    server_device: str = "cpu",
+    **common: Any,
 ) -> AnyRoundLoop:
     """Create the training loop for the scenario's strategy.
 
     Parameters
     ----------
     overlap : a thread that evaluates the model while the next round trains. None evaluates between the rounds.
+    server_device : where the server keeps its vectors.
     common : the other arguments of `RoundLoop`.
     """
     if isinstance(experiment.scenario.strategy, PeerRule):
@@ -304,12 +309,14 @@ def create_training_loop(
     from fedsim.server.strategy import RuleStrategy
 
     strategy = experiment.create_server_strategy(environment)
+    device = TrainingDevice(server_device)
     if isinstance(strategy, RuleStrategy):
-        strategy.device = TrainingDevice(common["grid"].server_device)
+        strategy.device = device
     return ServerLoop(
         experiment=experiment,
         environment=environment,
         strategy=strategy,
+        device=device,
         evaluation_executor=overlap,
         **{**common, "grid": wrap_in_multi_round_backend(experiment, strategy, common["grid"])},
     )
@@ -340,5 +347,4 @@ def wrap_in_multi_round_backend(experiment: Experiment, strategy: ServerStrategy
 
     block_grid = MultiRoundBackend(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
     block_grid.device = grid.device
-    block_grid.server_device = grid.server_device
     return block_grid

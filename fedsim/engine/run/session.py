@@ -313,6 +313,7 @@ class RunSession:
                 self.experiment,
                 environment,
                 overlap,
+                grid.server_device,
                 grid=grid,
                 run_id=self.run_id,
                 schedule_hash=environment.compute_running_hash(0),
