@@ -155,7 +155,7 @@ def test_a_run_whose_file_names_the_race_opens_and_continues(unpack):
     for name in (".run.json", "scenario.yaml"):
         text = (folder / name).read_text()
         assert "climb" in text
-        (folder / name).write_text(re.sub(r'(format"?: )12', r"\g<1>11", text.replace("climb", "race")))
+        (folder / name).write_text(re.sub(r'(format"?: )\d+', r"\g<1>11", text.replace("climb", "race")))
     assert load(folder / "scenario.yaml").tune.budget == 8
     assert fedsim.resume(folder, rounds=5).summary["rounds"] == 5
 

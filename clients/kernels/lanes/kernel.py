@@ -154,8 +154,8 @@ class LaneKernel:
         return LaneResult(
             clients=clients,
             deltas=deltas[original_order],
-            losses=view_tensor_as_array(losses)[original_order]
-            / np.maximum(steps, 1),  # A client without steps reports 0.
+            # A client without steps reports 0.
+            losses=view_tensor_as_array(losses)[original_order] / np.maximum(steps, 1),
             steps=steps,
             examples=batches.examples,
             optimizer_state=None

@@ -42,7 +42,8 @@ class VmapTrainingStepper:
         self._min_clients = min_clients
 
         def weighted(parameters: dict[str, Tensor], x: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-            return loss.compute_weighted_loss_sum(call_with_parameters(module, parameters, x), y, scale)
+            # The batch is an inference tensor, which a model could not change in place.
+            return loss.compute_weighted_loss_sum(call_with_parameters(module, parameters, x.clone()), y, scale)
 
         self.compute_gradients = quiet_vmap(grad_and_value(weighted))
 
