@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fedsim.analysis.publish import figure, table
     from fedsim.api import branch, compare, explain, phase, resume, run, sweep
     from fedsim.core.contracts import LinearSum, Rule
+    from fedsim.core.errors import ScenarioError
     from fedsim.core.training_method import LocalTrainingResult
     from fedsim.engine.run.run import Run, open_run
 
@@ -34,6 +35,7 @@ _WHERE = {
     "LocalTrainingResult": "fedsim.core.training_method",
     "Rule": "fedsim.core.contracts",
     "Run": "fedsim.engine.run.run",
+    "ScenarioError": "fedsim.core.errors",
     "branch": "fedsim.api",
     "compare": "fedsim.api",
     "explain": "fedsim.api",
@@ -52,6 +54,7 @@ __all__ = [
     "LocalTrainingResult",
     "Rule",
     "Run",
+    "ScenarioError",
     "branch",
     "compare",
     "explain",

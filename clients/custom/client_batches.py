@@ -13,7 +13,7 @@ from torch import Tensor
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import draw_batches
 from fedsim.clients.custom.flat_vector_module import FlatVectorModule
-from fedsim.clients.custom.kernel import NO_LOOP_ADJUSTMENTS, LoopAdjustments
+from fedsim.clients.custom.kernel import NO_LOOP_ADJUSTMENTS, Job, LoopAdjustments
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.data_loading import ExampleSource, copy_to_tensor
 from fedsim.core import LocalTrainingConfig
@@ -37,21 +37,21 @@ class ClientBatches:
         source: ExampleSource,
         work: LocalTrainingConfig,
         seed: int,
-        round: int,
-        client: int,
+        job: Job,
         model: FlatVectorModule,
         adjustments: LoopAdjustments = NO_LOOP_ADJUSTMENTS,
     ) -> None:
+        client, round, draw_round = job
         ids = np.array([client], np.int64)
         self._model = model
         self._adjust_batch = adjustments.adjust_batch
         self.lr = work.get_lr(round) * adjustments.lr_factor
-        self.dataset = ClientDataset(source, client, round, adjustments)
+        self.dataset = ClientDataset(source, client, draw_round, adjustments)
         self.num_examples = int(source.example_counts[client])
         self._source = source
         self._ids = ids
-        self._augment = TrainingImageAugmenter(work.augment, seed, round) if work.augment else None
-        self._batches = draw_batches(work, seed, round, ids, source.example_counts[ids]).stop_after(
+        self._augment = TrainingImageAugmenter(work.augment, seed, draw_round) if work.augment else None
+        self._batches = draw_batches(work, seed, draw_round, ids, source.example_counts[ids]).stop_after(
             adjustments.max_steps
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -40,6 +40,17 @@ _BUILT_IN_STEP_FIELDS = (
 )
 LOSS_METRIC_NAMES = ("loss", "train_loss", "train-loss")
 """If custom training code reports a metric with one of these names, it is recorded as the client's training loss."""
+
+
+class Job(NamedTuple):
+    """One training of one client.
+
+    `draw_round` seeds its random numbers. It differs from `round` if a buffered server sends a client one model twice.
+    """
+
+    client: int
+    round: int
+    draw_round: int
 
 
 @dataclass(frozen=True)
@@ -93,9 +104,7 @@ class CustomTrainingInputs:
 class CustomTraining(Protocol):
     """Custom training code that has been loaded in a worker process and is ready to train clients."""
 
-    def train(
-        self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
-    ) -> CustomTrainingResult:
+    def train(self, job: Job, start: Parameters, state: bytes | None, shared: BroadcastVectors) -> CustomTrainingResult:
         """Train one client from the flat model `start`. The result depends only on the arguments and the run's seed.
 
         Raises
@@ -110,8 +119,7 @@ class AdjustableTraining(Protocol):
 
     def train_adjusted(
         self,
-        client: int,
-        round: int,
+        job: Job,
         start: Parameters,
         state: bytes | None,
         shared: BroadcastVectors,
@@ -172,13 +180,19 @@ class UserTrainingCodeKernel:
         """Call the user's training code for each client in turn, and return the clients' updates and new states."""
         self._reject_unsupported(adjustments)
         inputs = custom_inputs or CustomTrainingInputs({})
+        draw_rounds = np.broadcast_to(adjustments.get_rounds_for_rng_seed(round), len(clients))
         results = []
         with open_step_hooks(self._hook_runner, adjustments, params, clients, round) as hooks:
             for row, client in enumerate(clients.tolist()):
                 # Each client gets a copy, so that it cannot see another client's changes.
                 start = np.array(params if params.ndim == 1 else params[row], np.float32)
                 start.setflags(write=False)
-                arguments = client, round, start, inputs.states.get(client) or None, inputs.shared
+                arguments = (
+                    Job(client, round, int(draw_rounds[row])),
+                    start,
+                    inputs.states.get(client) or None,
+                    inputs.shared,
+                )
                 if not isinstance(self._work, AdjustableTraining):
                     results.append(self._work.train(*arguments))
                     continue

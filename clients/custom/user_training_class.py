@@ -21,6 +21,7 @@ from fedsim.clients.custom.kernel import (
     NO_LOOP_ADJUSTMENTS,
     BroadcastVectors,
     CustomTrainingResult,
+    Job,
     LoopAdjustments,
     convert_user_metrics_to_floats,
 )
@@ -104,34 +105,32 @@ class _UserTrainingAdapter:
         self._location = find_definition_file_and_line(user_object.train)
         self._optional_arguments = find_optional_train_arguments(user_object.train)
 
-    def train(
-        self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
-    ) -> CustomTrainingResult:
+    def train(self, job: Job, start: Parameters, state: bytes | None, shared: BroadcastVectors) -> CustomTrainingResult:
         """Call the user's `train` for one client, and return its validated update, metrics and new state."""
-        return self.train_adjusted(client, round, start, state, shared, NO_LOOP_ADJUSTMENTS)
+        return self.train_adjusted(job, start, state, shared, NO_LOOP_ADJUSTMENTS)
 
     def train_adjusted(
         self,
-        client: int,
-        round: int,
+        job: Job,
         start: Parameters,
         state: bytes | None,
         shared: BroadcastVectors,
         adjustments: LoopAdjustments,
     ) -> CustomTrainingResult:
         """Like `train`, with the hooks' learning rate and batches."""
-        batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model, adjustments)
+        client, round, draw_round = job
+        batches = ClientBatches(self._source, self._work, self._seed, job, self._model, adjustments)
         self._model.load(start)
         params = start[: self._model.layout.size]
         buffers = self._model.read_buffers()
         if self._recorded is not None:
-            return self._replay_update_from_saved_scalars(client, round, batches, params)
+            return self._replay_update_from_saved_scalars(job, batches, params)
         client_state = None if state is None else deserialize_state(state, str(self._model.device))
         optional: dict[str, object] = {CLIENT_ARGUMENT: client} if CLIENT_ARGUMENT in self._optional_arguments else {}
         if SHARED_ARGUMENT in self._optional_arguments:
             optional[SHARED_ARGUMENT] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
-        with self._seed_and_check_user_code(client, round):
-            generator = self._make_random_generator(client, round)
+        with self._seed_and_check_user_code(client, draw_round):
+            generator = self._make_random_generator(client, draw_round)
             # Pass a copy of `params`, which the user's code may modify.
             returned = self._user_object.train(
                 self._model.module, batches, params.copy(), round, generator, client_state, **optional
@@ -139,9 +138,11 @@ class _UserTrainingAdapter:
         result = self._convert_user_training_result(returned, batches, params, buffers)
         if returned.scalars is None:
             return result
-        decoded = self._validate_and_compress_scalars(returned.scalars, client, round)
+        decoded = self._validate_and_compress_scalars(returned.scalars, client, draw_round)
         return replace(
-            result, delta=self._rebuild_delta_from_scalars(decoded, client, round, batches, params), scalars=decoded
+            result,
+            delta=self._rebuild_delta_from_scalars(decoded, client, draw_round, batches, params),
+            scalars=decoded,
         )
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
@@ -236,20 +237,21 @@ class _UserTrainingAdapter:
         return self._model.require_finite_update(self._convert_to_delta(delta, params), self._location)
 
     def _replay_update_from_saved_scalars(
-        self, client: int, round: int, batches: ClientBatches, params: Parameters
+        self, job: Job, batches: ClientBatches, params: Parameters
     ) -> CustomTrainingResult:
         """Rebuild a client's update without training, from the numbers that an earlier run recorded for it.
 
         This applies to methods such as zeroth-order training, whose clients send a few scalars instead of an update.
         """
         assert self._recorded is not None, "called only when a run is replayed"
+        client, round, draw_round = job
         decoded = self._recorded.get((round, client))
         if decoded is None:
             raise PluginError(
                 f"cannot replay round {round}: the run's scalars.csv lacks the numbers that client {client} sent in "
                 "place of its update; restore the complete file, or remove --replay-scalars to train again"
             )
-        delta = self._rebuild_delta_from_scalars(decoded, client, round, batches, params)
+        delta = self._rebuild_delta_from_scalars(decoded, client, draw_round, batches, params)
         return CustomTrainingResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=decoded)
 
     def _convert_user_training_result(

@@ -30,8 +30,7 @@ from fedsim.analysis.views.main_table import tabulate, to_flat_frame, to_frame
 from fedsim.analysis.views.target import plot_costs_and_uploads
 from fedsim.core import ScenarioError
 from fedsim.scenario.figure import BANDS, WIDTHS, Figure
-from fedsim.system.files import atomic_write
-from fedsim.system.owned_files import write_outputs
+from fedsim.system.owned_files import write_named_output, write_outputs
 
 if TYPE_CHECKING:
     import matplotlib.figure
@@ -145,7 +144,7 @@ def table(
     result = exported if kind == "csv" else shown
     if path is not None:
         protect_runs(path, found)
-        atomic_write(path, FORMATS[kind](result).encode())
+        write_named_output(path, FORMATS[kind](result).encode())
     return to_frame(exported) if format is None else FORMATS[kind](result)
 
 
@@ -253,7 +252,7 @@ def _draw_costs(
         drawn.set_label(render_text(build_target_answer(costs)))
     if out is not None and kind is not None:
         protect_runs(out, (run.row for run in curves.runs.runs))
-        atomic_write(out, save_figure(drawn, kind, plots[0].title))
+        write_named_output(out, save_figure(drawn, kind, plots[0].title))
         write_outputs(out.parent, {f"{out.stem}.caption.txt": f"{drawn.get_label()}\n"})
     return drawn
 

@@ -1,4 +1,4 @@
-"""Mask the password or token in a URL, or in an option, before it is stored or shown, and find it again.
+"""Mask the secret in a URL, a connection string or an option before it is stored or shown, and find it again.
 
 Stored files have `***` in its place. A process restores it from an equal address that it has read in a scenario, or
 that an environment variable holds. A password therefore never goes to another address than its own.
@@ -27,8 +27,17 @@ _IN_QUERY = re.compile(
     re.IGNORECASE,
 )
 
+# A connection string has pairs, between spaces as in libpq's, or between semicolons as in ODBC's and Azure's.
+_PAIR_START = re.compile(r"\s*[\w ]{1,40}=")
+_IN_PAIRS = re.compile(
+    r"((?:^|[\s;])(?:token|\w{0,20}(?:password|pwd|secret|signature|(?:account|access|api|auth)_?(?:key|token)))\s*=\s*)"
+    r"""(?:'(?:\\.|[^'\\])*+'|"[^"]*+"|\{(?:[^}]|\}\})*+\}|.+?(?=\s+\w+\s*=|;\s*[\w ]{1,40}=|;?\s*$))""",
+    re.IGNORECASE,
+)
+
 _SECRET_ENDING = re.compile(r"(?:token|secrets?|keys?|pass\w*|pwd|credentials?|authorization)[=:]", re.IGNORECASE)
 _IN_LABEL = re.compile(r"""(?<![\w.?&-])([\w.-]++)=([^\s,&"'`\\]+)""")
+_AFTER_SEMICOLON = re.compile(r"""(?<=;)([\w.-]++)=([^\s;"']+)""")
 # A long value goes on in the lines that are indented further.
 _IN_YAML = re.compile(r"^( ++)(- )?([\w.-]++): (.++(?:\n\1(?(2)  ) .*+)*+)", re.MULTILINE)
 
@@ -51,11 +60,14 @@ def hide_passwords(text: str) -> str:
         is_text = value not in ("null", "true", "false", "[]", "{}") and not re.fullmatch(r"[-\d.]+", value)
         return f"{match[0].removesuffix(match[4])}'{MASK}'" if is_text and is_secret(match[3], value) else match[0]
 
-    return _IN_YAML.sub(hide_in_yaml, _IN_LABEL.sub(hide_in_label, text))
+    text = _IN_LABEL.sub(hide_in_label, _AFTER_SEMICOLON.sub(hide_in_label, text))
+    return _IN_YAML.sub(hide_in_yaml, text)
 
 
 def hide_known_secrets(text: str) -> str:
     """Mask a message, which may also quote the bare value of a secret option that this process has read."""
+    for hidden, address in [*_given.items()]:
+        text = text.replace(address, hidden)
     values = (str(read_secret(address)) for address in [*_given.values()] if address.startswith(SCHEME))
     for value in sorted(values, key=len, reverse=True):
         if len(value) >= MIN_SECRET_LENGTH:
@@ -65,7 +77,9 @@ def hide_known_secrets(text: str) -> str:
 
 def hide_option(name: str, value: object) -> object:
     """Return an option's value for a label or a table."""
-    return MASK if is_secret(name, value) else value
+    if is_secret(name, value):
+        return MASK
+    return hide_address_password(value) if isinstance(value, str) and is_address(value) else value
 
 
 def _hide_in_addresses(text: str) -> str:
@@ -87,17 +101,27 @@ def _hide_in_addresses(text: str) -> str:
 
 
 def hide_address_password(address: str) -> str:
-    """Replace the password of a single URL, which may contain spaces.
+    """Replace the password of a single URL or connection string, which may contain spaces.
 
     >>> hide_address_password("postgresql://me:two words@db/lab"), hide_address_password("my runs/lab.db")
     ('postgresql://me:***@db/lab', 'my runs/lab.db')
+    >>> hide_address_password("host=db password='a b' user=me"), hide_address_password("Server=db;PWD=a b;User Id=me")
+    ('host=db password=*** user=me', 'Server=db;PWD=***;User Id=me')
     """
+    if _is_connection_string(address):
+        address = _IN_PAIRS.sub(rf"\1{MASK}", address)
     return _hide_in_addresses(address.replace(" ", "\0")).replace("\0", " ") if "://" in address else address
 
 
 def is_address(value: object) -> bool:
-    """Return whether a value is a URL, and not a text that mentions one."""
-    return isinstance(value, str) and "://" in value and re.match(r"[\w+.:-]+://", value) is not None
+    """Return whether a value is a URL or a connection string with a secret, and not a text that mentions one."""
+    if not isinstance(value, str):
+        return False
+    return ("://" in value and re.match(r"[\w+.:-]+://", value) is not None) or _is_connection_string(value)
+
+
+def _is_connection_string(text: str) -> bool:
+    return text.count("=") > 1 and _PAIR_START.match(text) is not None and _IN_PAIRS.search(text) is not None
 
 
 def is_masked(value: object) -> bool:

@@ -37,6 +37,8 @@ MEMORY_FOLDER = "memory"
 INPUTS_FOLDER = "inputs"
 """The input files of a run that was restored from remote storage."""
 BACKUP_FOLDER = ".earlier"
+NEW_ID_NOTE = ".new-id.json"
+"""It exists while a copy gets an id of its own."""
 USER_FILES_NOTE = ".user-files.json"
 """Lists the user's files under a run's names while no summary tells them from the run's."""
 TRACKER_FOLDERS = ("tensorboard", "wandb")
@@ -58,6 +60,7 @@ RUN_OUTPUT_NAMES = (
     LOCK_FILE,
     ERROR_LOG,
     BACKUP_FOLDER,
+    NEW_ID_NOTE,
     USER_FILES_NOTE,
     RAY_LOG,
     SPOOL_FILE,

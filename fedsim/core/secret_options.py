@@ -19,7 +19,7 @@ SCHEME = "option://"
 _PASSWORDS = frozenset({"password", "passwd", "pwd", "passphrase"})
 _SECRETS = _PASSWORDS | {"secret", "credential", "authorization", "apikey", "apitoken", "accesstoken", "secretkey"}
 _KINDS_OF_KEY = frozenset(
-    "access account api app auth client encryption license private secret subscription".split()  # noqa: SIM905
+    "access account api app auth encryption license private secret subscription".split()  # noqa: SIM905
 )
 _TOKENS_OF_TEXT = frozenset(
     "begin blank bos class cls end eos eot first image instruction last mask max min new newline next oov pad padding "  # noqa: SIM905

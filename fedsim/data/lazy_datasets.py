@@ -98,6 +98,9 @@ class LazyDatasetReader:
             )
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
+    def __len__(self) -> int:
+        return self.starts[-1]
+
     def add_dataset(self, dataset: Any, targets: Array) -> dict[str, Array]:
         """Add a user's dataset to those that are read lazily, and return placeholder arrays for partitioning it.
 

@@ -84,7 +84,7 @@ def write_run_metadata(
     library : the version of the native library, if that is the kernel.
     mkl : the run's branches of MKL.
     trained_by : the releases that train the run. The default is this one.
-    sources : what a study compares before it reuses the run. A run that has begun keeps its own.
+    sources : the digests of the data and of the imported code, by which later runs recognize them.
     """
     first_format = RUN_FORMAT.version
     results_version = RESULTS_VERSION
@@ -97,7 +97,6 @@ def write_run_metadata(
         first_format = began.first_format
         results_version = began.results_version
         source = began.scenario_file
-        sources = began.stored.record.get(SOURCES_KEY)
     settings = to_mapping(hide_new_passwords(scenario, folder))
     metadata = {
         KEY: RUN_FORMAT.version,

@@ -36,6 +36,7 @@ from fedsim.service.trials import Trials
 from fedsim.service.tuning_boards import TuningBoards
 from fedsim.store import queries
 from fedsim.store.database import Store
+from fedsim.store.folder_scope import locate_shown_folder
 from fedsim.store.search import RunFilter, find_trials
 from fedsim.store.tags import read_tags
 
@@ -354,11 +355,16 @@ def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:
     def one(run: str) -> dict[str, Any]:
         """Return a run's settings, status, versions, hashes, summary, metric names and tags."""
         details = state.read_run(run)
+        store = state.find_store(run)
+        for row in store.runs([run]):
+            if (folder := locate_shown_folder(store, row)) != row.folder:
+                moved = {"folder": folder, "store": str(store)} if row.summary else {}
+                details = {**details, "folder": folder, "summary": {**details["summary"], **moved}}
         return {
             **details,
             "summary": to_json_types(details["summary"]),
-            "metrics": queries.list_metric_names(state.find_store(run), run),
-            "tags": read_tags(state.find_store(run), [run]).get(run, {}),
+            "metrics": queries.list_metric_names(store, run),
+            "tags": read_tags(store, [run]).get(run, {}),
         }
 
     @router.get(

@@ -30,6 +30,7 @@ from fedsim.metrics.metric import Reduction
 from fedsim.service.run_index import IDS_PER_QUERY
 from fedsim.service.trials import Trials
 from fedsim.store.database import Store
+from fedsim.store.folder_scope import locate_shown_folder
 from fedsim.store.queries import finite_or_none
 
 Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
@@ -215,7 +216,7 @@ def build_main_table(
             found = store.runs(tried) or (trials.find_store(tried) or store).runs(tried)
             tuning["stored"] += [row.run for row in found]
         tuned = (run for run in runs.runs if run.entry and run.entry.preparation and run.entry.preparation.trials)
-        folders = sorted({str(Path(run.row.folder).parent / "tuning") for run in tuned})
+        folders = sorted({str(Path(locate_shown_folder(store, run.row)).parent / "tuning") for run in tuned})
         tuning["commands"] = [f"fedsim serve --store {quote(folder)}" for folder in folders if not tuning["stored"]]
     return table
 

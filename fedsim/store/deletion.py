@@ -68,8 +68,8 @@ def _find_other_folders(store: Store, rows: Sequence[RunRow], selected: Mapping[
     for row in rows:
         if is_in_its_folder(row) and os.path.realpath(row.folder) not in chosen:
             raise ScenarioError(
-                f"run {row.run} is recorded in {row.folder}, so nothing was deleted; remove a copy of its folder "
-                "yourself, or give that id to delete the run"
+                f"{store} has the run {row.run} in {row.folder}, and you named another folder of it, so nothing was "
+                "deleted; give that id to delete the run there, or remove the other folder yourself"
             )
     parents = map(os.path.dirname, [*selected, *(row.folder for row in rows)])
     places = locate_runs([os.getcwd(), find_database_folder(store), *parents], 3) if rows else {}

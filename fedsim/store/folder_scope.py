@@ -66,6 +66,11 @@ def locate_own_folder(store: Store, row: RunRow) -> RunRow:
     return replace(row, folder="") if is_present else row
 
 
+def locate_shown_folder(store: Store, row: RunRow) -> str:
+    """Return the folder that a view names: the copy beside a copied database, or else the recorded one."""
+    return find_copy_beside_database(row, find_database_folder(store)) or row.folder
+
+
 def _find_runs_folder(place: str | None) -> str | None:
     if not place or "://" in place:
         return None

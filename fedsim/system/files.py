@@ -80,7 +80,7 @@ def fsync_folder(folder: Path) -> None:
 def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) -> None:
     """Write a file so that a reader, even after a crash, finds either the old or the new content.
 
-    This replaces any file. If fedsim chooses the name, and not the user, call `owned_files.write_outputs` instead.
+    This replaces any file. Where a user's file may have the name, use `owned_files` instead.
 
     Parameters
     ----------

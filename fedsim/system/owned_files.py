@@ -1,4 +1,4 @@
-"""Write the files whose names fedsim chooses: always the new result, and never at the cost of a user's file.
+"""Write output files: always the new result, and never at the cost of a user's file.
 
 A folder's *record*, `.fedsim-files.json`, has the SHA-256 of each such file. It decides what happens to a file that has
 an output's name. For a name that it lacks, the file's content decides (`output_signatures.py`).
@@ -7,8 +7,8 @@ an output's name. For a name that it lacks, the file's content decides (`output_
 - fedsim's file that was edited, or may have been, is first set aside, as `table.tex.kept-1`.
 - Any other file stays, and the output goes beside it, as `table.fedsim.tex`. So does an edited caption or log.
 
-A file that the user names as the output needs no record, and is written with `atomic_write`. A run's own files are
-recorded in its summary instead (`run_folder/user_files.py`).
+An output that the user names always gets that name, so any file there but fedsim's unchanged one is set aside. A run's
+own files are recorded in its summary instead (`run_folder/user_files.py`).
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from hashlib import sha256
 from itertools import count
 from pathlib import Path
 
-from fedsim.core.errors import ScenarioError
+from fedsim.core.errors import DiskError, ScenarioError
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.run_files import ERROR_LOG, RAY_LOG, REPLAY_FILE
-from fedsim.system.files import atomic_write, reporting_disk_errors
+from fedsim.system.files import atomic_write, hash_file, reporting_disk_errors
 from fedsim.system.output_signatures import CAPTION_SUFFIX, looks_like_output
 from fedsim.system.process_resources import hold_folder_lock
 
@@ -61,6 +61,30 @@ class _Report:
         if self.moved:
             parts = (f"{path} is yours, so the output is in {place}" for path, place in self.moved.items())
             log.warning("%s", "; ".join(parts))
+
+
+def write_named_output(path: Path, content: bytes) -> None:
+    """Write the file that the user has named, as with `--out`."""
+    with replacing_named_output(path, content):
+        atomic_write(path, content)
+
+
+@contextmanager
+def replacing_named_output(path: Path, content: bytes | None = None) -> Iterator[None]:
+    """Let a block replace the file that the user has named. Keep a copy unless fedsim wrote it, or it has `content`."""
+    if os.path.exists(path) and not os.path.isfile(path):  # A pipe or a device holds nothing.
+        yield
+        return
+    real = Path(os.path.realpath(path))
+    with hold_folder_lock(real.parent):
+        record = _read_record(real.parent)
+        is_empty = not os.path.exists(real) or not os.path.getsize(real)
+        if not is_empty and _classify(real, real.name, record, content) is not _State.OWN:
+            log.warning("set aside %s, because fedsim did not write it as it is", _copy_aside(real))
+        yield
+        # In a shared folder, the record may be another user's. A lost entry only causes a copy.
+        with suppress(DiskError, OSError):
+            _write_record(real.parent, record | {real.name: [hash_file(real)]})
 
 
 def write_outputs(folder: Path, contents: Mapping[str, str | bytes | None]) -> list[str]:

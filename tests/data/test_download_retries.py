@@ -1,11 +1,18 @@
 """A download whose connection drops is continued. The publisher is a mock on the loopback interface."""
 
+import datetime
 import hashlib
+import ipaddress
+import socket
+import ssl
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 
 import numpy as np
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from fedsim.core import ScenarioError
 from fedsim.data.sources import downloads
@@ -72,3 +79,54 @@ def test_the_next_command_continues_a_failed_download(server, status, attempts):
 def test_any_leftover_leads_to_the_right_file(server, tmp_path, left):
     (tmp_path / "a.bin.part").write_bytes(left)
     assert server.fetch() == CONTENT
+
+
+def test_a_download_that_breaks_before_its_first_block_is_tried_again(server):
+    server.script = [(200, 100)] * downloads.RETRIES
+    assert server.fetch() == CONTENT
+
+
+def test_a_silent_server_is_asked_once(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.setattr(downloads, "_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        download = downloads.DatasetFileDownload("a.bin", [f"http://127.0.0.1:{silent.getsockname()[1]}/"], "md5:0")
+        with pytest.raises(ScenarioError, match="timed out"):
+            download.fetch(tmp_path)
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+def write_certificate(path):
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=127.0.0.1")
+    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(1)
+    address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
+    pem = serialization.Encoding.PEM
+    certificate = builder.add_extension(address, critical=False).sign(key, hashes.SHA256()).public_bytes(pem)
+    path.write_bytes(
+        certificate + key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    )
+
+
+def test_a_download_trusts_ssl_cert_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        monkeypatch.delenv(name, raising=False)
+    write_certificate(tmp_path / "own.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "own.pem")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Publisher) as running:
+        running.script, running.starts, running.has_ranges = [], [], True
+        running.socket = context.wrap_socket(running.socket, server_side=True)
+        Thread(target=running.serve_forever, args=(0.01,), daemon=True).start()
+        checksum = f"sha256:{hashlib.sha256(CONTENT).hexdigest()}"
+        download = downloads.DatasetFileDownload("a.bin", [f"https://127.0.0.1:{running.server_port}/"], checksum)
+        with pytest.raises(ScenarioError, match="SSL_CERT_FILE"):
+            download.fetch(tmp_path)
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "own.pem"))
+        assert download.fetch(tmp_path).read_bytes() == CONTENT
+        running.shutdown()

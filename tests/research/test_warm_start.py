@@ -105,10 +105,10 @@ def test_examples_that_cannot_be_compared_are_refused_or_reported(fit, train, ca
     arrays = {"data": {"dataset": "npz", "path": "rows.npz", "clients": 3}}
     copied = {"model.init": shutil.copy("runs/0/params.npz", "copy.npz")}
     assert unchecked(train(WARM | arrays | ACCEPTED, PLAIN)) not in caplog.text
-    assert unchecked(train(WARM | arrays | {"model.init": "runs/1"}, PLAIN)) in caplog.text
     assert unchecked(train(WARM | arrays | copied | ACCEPTED, PLAIN))
     LOG.rename(columns={"heat": "warmth"}).to_csv("renamed.csv", index=False)
-    for keys in (arrays, arrays | copied, {"data": TABLE | {"path": "renamed.csv", "features": ["warmth"]}}):
+    inherited = arrays | {"model.init": "runs/1"}
+    for keys in (arrays, arrays | copied, inherited, {"data": TABLE | {"path": "renamed.csv", "features": ["warmth"]}}):
         with refused("on_training_examples"):
             train(WARM | keys, PLAIN)
     assert not unchecked(fit(make_log(1), features=["heat"]))

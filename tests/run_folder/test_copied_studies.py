@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from fedsim.cli import main
+from fedsim.service.app import create_app
 from fedsim.store.database import Store
 from fedsim.store.tags import read_tags
+from tests.service.conftest import Client
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -160,3 +162,17 @@ def test_a_copy_without_a_database_trains_into_one_of_its_own(restore):
     assert describe(ORIGINAL)["database"].read_bytes() == before
     copy = describe(Path("alone/s"))
     assert read_records(copy["database"], copy["id"])[0]
+
+
+def test_the_page_of_a_copied_study_names_the_copy(restore, capsys):
+    shutil.copytree("original", "whole")
+    copy, original = describe(Path("whole/runs/s")), describe(ORIGINAL)
+    with Store(copy["database"].absolute()) as store:
+        page = Client(create_app(store), "localhost").get(f"/api/runs/{copy['id']}").json()
+    assert page["folder"] == page["summary"]["folder"] == str(copy["run"].absolute())
+    assert page["summary"]["store"] == str(copy["database"].absolute())
+    assert main(["delete", str(original["run"]), "--folders", "--yes", "--store", str(copy["database"])]) == 2
+    assert "a copy" not in capsys.readouterr().err
+    assert main(["delete", page["folder"], "--folders", "--yes"]) == 0
+    assert not copy["run"].exists()
+    assert describe(ORIGINAL) == original

@@ -201,3 +201,26 @@ def test_a_file_that_cannot_be_removed_stops_no_command(caplog):
     locate_passwords("a").mkdir(parents=True)
     forget_addresses("a")
     assert "cannot be removed" in caplog.text
+
+
+@pytest.mark.parametrize("source", ["kept", "file", "variable"])
+def test_a_client_key_that_release_0_13_masked_is_found_again(source, monkeypatch):
+    Path("keyed.py").write_text(
+        "import numpy as np\ndef load(client_key: str):\n    assert client_key == 'hospital'\n"
+        "    return np.eye(20, dtype='float32'), np.arange(20) % 2"
+    )
+    data = {"dataset": "./keyed.py:load", "clients": 2, "client_key": "hospital"}
+    Path("s.json").write_text(json.dumps(SCENARIO | {"data": data}))
+    run = fedsim.run("s.json", out="run")
+    record = json.loads(Path("run/.run.json").read_text()) | {"format": 12, "first_format": 12}
+    record["scenario"]["data"]["client_key"] = "***"
+    if source == "file":
+        record["scenario_file"] = str(Path("s.json").absolute())
+    elif source == "kept":
+        keep_addresses(run.summary["run"], ["option://keyed.py%3Aload/client_key?secret=%22hospital%22"])
+    else:
+        monkeypatch.setenv("FEDSIM_SECRET_CLIENT_KEY", "hospital")
+    Path("run/.run.json").write_text(json.dumps(record))
+    text = Path("run/scenario.yaml").read_text()
+    Path("run/scenario.yaml").write_text(text.replace("hospital", "'***'").replace("format: 13", "format: 12"))
+    assert fedsim.resume("run", rounds=3).summary["rounds"] == 3

@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+import tracemalloc
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,8 +12,10 @@ import pytest
 
 import fedsim
 from fedsim.core import Examples, ScenarioError
-from fedsim.engine.run.data_hash import hash_loaded_data
+from fedsim.engine.run import outputs
+from fedsim.engine.run.data_hash import DataHasher
 from fedsim.plugins.outside_imports import find_outside_imports
+from fedsim.scenario import from_dict
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -103,9 +106,11 @@ def test_other_data_train_again_and_the_outdated_run_stays(data):
 
 def test_another_study_copies_a_run_only_if_all_its_data_were_compared():
     lazy = SCENARIO["data"] | {"dataset": "./mine.py:read_lazily", "lazy": True}
-    for data, is_copied in ((SCENARIO["data"], True), (lazy, False)):
+    for data in (SCENARIO["data"], lazy):
         compare(data=data)
-        assert ("copied_from" in compare("runs/other", data=data).summary) == is_copied
+        assert "copied_from" in compare("runs/other", data=data).summary
+    write_rows(-1)
+    assert "copied_from" not in compare("runs/third", data=lazy).summary
 
 
 def test_an_interrupted_run_does_not_continue_on_other_data():
@@ -157,11 +162,112 @@ def test_a_study_that_was_killed_in_its_first_write_continues():
     assert not [*Path("runs/study").glob(".*.tmp")]
 
 
-def test_the_users_own_client_data_are_compared_by_a_sample():
-    def build(shift):
+def test_every_example_of_the_users_own_client_data_counts():
+    def digest(changed):
         def read(clients, positions):
-            return Examples(np.float32(positions[..., None] + shift), positions % 2)
+            is_changed = 1000 * clients[:, None] + positions == changed
+            return Examples(np.float32(is_changed[..., None]), positions % 2)
 
-        return SimpleNamespace(num_clients=3, num_examples=np.array([9, 0, 2]), rows=read, test=None)
+        data = SimpleNamespace(num_clients=4, num_examples=np.array([150, 0, 2, 2]), rows=read, test=None)
+        return DataHasher().digest(from_dict(SCENARIO), data)["data"]
 
-    assert hash_loaded_data(build(0)) == hash_loaded_data(build(0)) != hash_loaded_data(build(1))
+    assert digest(-1) == digest(1000)
+    assert len({digest(changed) for changed in (-1, 0, 63, 64, 149, 2001, 3000)}) == 7
+
+
+LAZY = {"data": {"dataset": "./mine.py:read_lazily", "clients": 2, "lazy": True}}
+COUNTED = """
+import numpy as np, torch
+
+class Images(torch.utils.data.Dataset):
+    def __init__(self, count):
+        self.targets = np.arange(count) % 2
+
+    def __len__(self):
+        return len(self.targets)
+
+    def __getitem__(self, index):
+        if index == 7:
+            with open("reads.txt", "a") as file:
+                file.write("7")
+        return np.full((3, 32, 32), index, np.float32), self.targets[index]
+
+def load(count: int):
+    return Images(count), Images(2)
+"""
+
+
+def count_reads(count):
+    Path("counted.py").write_text(COUNTED)
+    return {"data": {"dataset": "./counted.py:load", "count": count, "clients": 2, "lazy": True}}
+
+
+def draw_rows(count=1000):
+    rows = np.random.default_rng(0).normal(size=(count, 3)).astype("float32")
+    rows[:, 2] = rows[:, 0] > 0
+    np.save("rows.npy", rows)
+    return rows
+
+
+def test_one_corrected_example_of_lazy_data_repeats_the_study():
+    rows = draw_rows()
+    compare(**LAZY)
+    assert compare(**LAZY).was_reused
+    rows[1, 1] += 1
+    np.save("rows.npy", rows)
+    assert "have changed" in compare(**LAZY).rerun_reason
+
+
+def test_unknown_data_never_reuse_a_run(monkeypatch):
+    monkeypatch.setattr(DataHasher, "digest", lambda *_: {})
+    compare()
+    assert "cannot tell" in compare().rerun_reason
+
+
+@pytest.mark.parametrize("parallel", [1, pytest.param(2, marks=pytest.mark.full)])
+def test_a_study_reads_lazy_data_once_for_all_seeds_and_methods(parallel):
+    short = {"rounds": 1, "client": {"local_steps": 1, "batch_size": 1}}
+    fedsim.compare(SCENARIO | short | count_reads(900), ["fedavg", "fedau"], 2, parallel=parallel, out="runs/s")
+    assert Path("reads.txt").read_text() == "7"
+
+
+@pytest.mark.parametrize("count", [3_000, pytest.param(50_000, marks=pytest.mark.full)])
+def test_a_digest_takes_one_pass_and_keeps_no_example(count):
+    scenario = from_dict(SCENARIO | count_reads(count))
+    data = scenario.load_data()
+    Path("reads.txt").write_text("")
+    tracemalloc.start()
+    try:
+        DataHasher().digest(scenario, data)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert Path("reads.txt").read_text() == "7"
+    assert peak < 1e6
+
+
+def test_a_warm_start_on_lazy_data_needs_the_same_examples_or_the_key(monkeypatch):
+    def start(source, **keys):
+        model = {"name": "linear", "init": source}
+        return fedsim.run(SCENARIO | LAZY, model=model, out="warm", overwrite=True, **keys).summary["warm_start"]
+
+    draw_rows(100)
+    fedsim.run(SCENARIO | LAZY, out="source")
+    assert "unchecked" not in start("source", seed=1, data__clients=3)
+    with monkeypatch.context() as patch:
+        patch.setattr(outputs, "LONGEST_PASS_OF_RUN", 10)
+        fedsim.run(SCENARIO | LAZY, out="unknown")
+    with pytest.raises(fedsim.ScenarioError, match=r"model\.init"):
+        start("unknown")
+    draw_rows(110)
+    with pytest.raises(fedsim.ScenarioError, match=r"model\.init"):
+        start("source")
+    assert start("source", evaluate__on_training_examples=True)["unchecked"]
+
+
+def test_a_run_that_goes_on_with_other_data_has_no_digest():
+    rows = draw_rows(100)
+    first = fedsim.run(SCENARIO, out="run", checkpoint__every=1).summary["data_sha256"]
+    assert fedsim.resume("run", rounds=4).summary["data_sha256"] == first is not None
+    np.save("rows.npy", rows * [2, 1, 1])
+    assert fedsim.resume("run", rounds=5).summary["data_sha256"] is None

@@ -11,8 +11,7 @@ import numpy as np
 from fedsim.analysis.render.text import render_text
 from fedsim.analysis.views.chart import Chart, Picture, format_caption
 from fedsim.analysis.views.table import Table
-from fedsim.system.files import atomic_write
-from fedsim.system.owned_files import place_outputs, write_outputs
+from fedsim.system.owned_files import place_outputs, write_named_output, write_outputs
 from fedsim.system.terminal import escape_control_characters
 
 LINE_HEIGHT = 0.19
@@ -39,7 +38,7 @@ def write_figure(path: Path, content: bytes, panels: Sequence[Chart], *, is_name
     """Write `NAME.pdf` and `NAME.caption.txt`. Return the figure's path, which may lie beside a user's file."""
     written = path
     if is_named_by_user:
-        atomic_write(path, content)
+        write_named_output(path, content)
     else:
         written = path.with_name(place_outputs(path.parent, {path.name: content})[path.name])
     # An HTML page holds its own caption.

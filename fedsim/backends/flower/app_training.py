@@ -26,7 +26,7 @@ from fedsim.backends.flower_arrays import ZeroCopyFlowerArray
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
 from fedsim.clients.custom.flat_vector_module import FlatVectorModule
-from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, convert_user_metrics_to_floats
+from fedsim.clients.custom.kernel import BroadcastVectors, CustomTrainingResult, Job, convert_user_metrics_to_floats
 from fedsim.clients.custom.random_generators import get_generator_states, restore_generator_states
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.contracts import Parameters
@@ -118,10 +118,9 @@ class _ClientAppTrainer:
         rate = find_learning_rate_option(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
 
-    def train(
-        self, client: int, round: int, start: Parameters, state: bytes | None, shared: BroadcastVectors
-    ) -> CustomTrainingResult:
+    def train(self, job: Job, start: Parameters, state: bytes | None, shared: BroadcastVectors) -> CustomTrainingResult:
         """Train one client by sending a training message to the ClientApp, and return the client's update."""
+        client, round, draw_round = job
         config: dict[str, Any] = {"lr": self._work.get_lr(round) if self._lr is None else self._lr}
         config |= {**self._plan.train_config, "server-round": round}
         self._model.load(start)
@@ -132,13 +131,13 @@ class _ClientAppTrainer:
         if self._legacy:
             content = legacy_client.message_to_fit_arguments(content)
         message = Message(content, dst_node_id=FIRST_NODE_ID + client, message_type=MessageType.TRAIN)
-        flower_private.set_message_id(message, f"{round:x}-{client:x}")
+        flower_private.set_message_id(message, f"{draw_round:x}-{client:x}")
         generator_states = get_generator_states()  # the random generators are global, so restore them afterward
         try:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
             with gpu.hide_gpus_if_device_is_cpu(self._model.device):
                 reply, new_context = self._host.handle(
-                    message, self._create_flower_context(client, state), (client + 1, round)
+                    message, self._create_flower_context(client, state), (client + 1, draw_round)
                 )
         finally:
             restore_generator_states(generator_states)

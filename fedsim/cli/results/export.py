@@ -32,7 +32,7 @@ def export(
     from fedsim.analysis.output_guard import protect_runs
     from fedsim.analysis.render.text import render_csv
     from fedsim.core.errors import ScenarioError
-    from fedsim.system.files import atomic_write
+    from fedsim.system.owned_files import write_named_output
 
     kind = format or out.suffix.lstrip(".")
     if kind not in ("csv", "parquet"):
@@ -47,7 +47,7 @@ def export(
             frame, problems = load_and_check_metrics(database, rows, metric or None)
             if problems:
                 raise ScenarioError("\n".join(problems))
-    atomic_write(out, render_csv(frame).encode() if kind == "csv" else frame.to_parquet(index=False))
+    write_named_output(out, render_csv(frame).encode() if kind == "csv" else frame.to_parquet(index=False))
     typer.echo(
         f"{len(frame)} {'clients' if clients else 'values'} of {count_noun(frame['run'].nunique(), 'run')} in {out}"
     )

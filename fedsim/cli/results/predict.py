@@ -34,7 +34,7 @@ def predict(
     from fedsim.engine.trained.prediction import READING_KEYS
     from fedsim.scenario.raw_scenario import parse_yaml_text
     from fedsim.store.run_folders import describe_run
-    from fedsim.system.files import atomic_write
+    from fedsim.system.owned_files import write_named_output
 
     kind = out.suffix.lower()
     if kind not in (".csv", ".parquet"):
@@ -53,5 +53,5 @@ def predict(
         is_bare = len(text) == 1 and key == "data.delimiter"
         reading[key] = text if is_bare or text.startswith("%") else parse_yaml_text(text)
     frame = stored.predict(file, client, **reading)
-    atomic_write(out, render_csv(frame).encode() if kind == ".csv" else frame.to_parquet(index=False))
+    write_named_output(out, render_csv(frame).encode() if kind == ".csv" else frame.to_parquet(index=False))
     typer.echo(f"{count_noun(len(frame), 'prediction')} in {out}")

@@ -40,14 +40,14 @@ def report(
         database.fetch(rows, vectors=True)
         from fedsim.analysis.render.figures import write_figure
         from fedsim.analysis.report import build_report
-        from fedsim.system.files import atomic_write
+        from fedsim.system.owned_files import write_named_output
 
         run_report = build_report(database, rows, title)
         if kind in ("pdf", "svg"):
             content = run_report.to_vector_figure("pdf" if kind == "pdf" else "svg")
             write_figure(out, content, run_report._named_panels, is_named_by_user=True)
         else:
-            atomic_write(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
+            write_named_output(out, run_report.to_png() if kind == "png" else run_report.to_html().encode())
         groups = len(run_report.results.groups)
         typer.echo(f"{out}: {len(rows)} {pluralize('run', len(rows))} in {groups} {pluralize('group', groups)}")
         if run_report.excluded_runs_note:

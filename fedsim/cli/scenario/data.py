@@ -83,10 +83,10 @@ def data(
     if out is not None:
         from fedsim.analysis.render.figures import render_panels_png
         from fedsim.analysis.views.partition import chart_partition
-        from fedsim.system.files import atomic_write
+        from fedsim.system.owned_files import write_named_output
 
         charts = chart_partition(summary, _describe_dataset(loaded, dataset))
-        atomic_write(out, render_panels_png(loaded.name, charts, columns=1, width=10))
+        write_named_output(out, render_panels_png(loaded.name, charts, columns=1, width=10))
         typer.echo(f"picture: {out}")
 
 

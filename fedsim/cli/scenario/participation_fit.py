@@ -13,7 +13,7 @@ from fedsim.participation import trace_fitting
 from fedsim.participation.traces.nesting import find_traces
 from fedsim.participation.traces.replay import AvailabilityTraceProcess
 from fedsim.scenario import load
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_named_output
 from fedsim.system.terminal import escape_control_characters
 
 
@@ -46,7 +46,7 @@ def show_fit(
 
         process = fitted.config.process(EnvironmentInfo(0, available.shape[1]))
         charts = [*chart_fit({"trace": available, "fit": trace_fitting.sample_availability(process, len(available))})]
-        atomic_write(out, render_panels_png(f"{Path(trace).name} and its {kind} fit", charts, columns=2))
+        write_named_output(out, render_panels_png(f"{Path(trace).name} and its {kind} fit", charts, columns=2))
         typer.echo(f"# picture: {out}")
 
 

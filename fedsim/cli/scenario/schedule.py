@@ -35,6 +35,7 @@ def schedule(
     from fedsim.scenario.checks.pace import reject_ready_pace
     from fedsim.scenario.hashing import hash_input_files
     from fedsim.scenario.lost_values import warn_of_merged_values
+    from fedsim.system.owned_files import replacing_named_output
 
     loaded = load(scenario, set or [])
     warn_of_merged_values(loaded)
@@ -47,12 +48,14 @@ def schedule(
         from fedsim.participation.buffered.arrival_schedule_file import write_arrival_schedule
 
         arrivals = build_experiment(replace(loaded, rounds=count)).arrival_schedule
-        digest = write_arrival_schedule(out, arrivals, count)
+        with replacing_named_output(out):
+            digest = write_arrival_schedule(out, arrivals, count)
         typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {digest}")
         return
     _, environment = load_clients(loaded)
     process = build_scenario_process(loaded, environment, count)
-    digest = write_schedule(out, process, count)
+    with replacing_named_output(out):
+        digest = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {digest}")
     if list_dropout_traces(process):
         typer.echo(

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.system.files import atomic_write
+from fedsim.system.owned_files import write_named_output
 
 
 def schema(
@@ -33,5 +33,5 @@ def schema(
     if out is None:
         typer.echo(text, nl=False)
     else:
-        atomic_write(out, text.encode())
+        write_named_output(out, text.encode())
         typer.echo(f"wrote {out}")

@@ -137,6 +137,7 @@ def _build_sweep_results_table(result: Sweep) -> Table:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
     from fedsim.analysis.results.digits import format_number
     from fedsim.analysis.views.table import Table, format_hyperparameter_value, format_mean_with_interval
+    from fedsim.core.addresses import hide_option
     from fedsim.metrics.main_metric import choose_main_metric, mark_training_score
     from fedsim.metrics.registry import MAIN_METRICS, get_display_name
 
@@ -156,7 +157,10 @@ def _build_sweep_results_table(result: Sweep) -> Table:
             final = point.outcome.measured if point.outcome else {}
             lines.append((point.values, status, {name: format_number(final[name], ".4g") for name in final}))
     settings, statuses, scores = zip(*lines, strict=True)
-    columns = {axis: [format_hyperparameter_value(values[axis]) for values in settings] for axis in settings[0]}
+    columns = {
+        axis: [format_hyperparameter_value(hide_option(axis, values[axis])) for values in settings]
+        for axis in settings[0]
+    }
     if result.scorer is not None:
         columns["ended"] = [result.get_trial_status(values["trial"]) for values in settings]
     columns["runs" if seeds > 1 else "status"] = [*statuses]

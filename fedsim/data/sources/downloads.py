@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import gzip
+import os
 import shutil
+import ssl
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -13,6 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.data.sources.archives import compute_checksum, extract_files
 
 _TIMEOUT_S = 30
+RETRIES = 3
 RETRY_BACKOFF_S = 2.0
 """A request is repeated at once, and then after two and four times this pause."""
 
@@ -101,16 +105,30 @@ class DatasetFileDownload:
 
 
 def _download(url: str, partial: Path) -> None:
-    """Complete the file `partial`. Continue after a dropped connection, as long as that brings further bytes."""
+    """Complete the file `partial`. Continue after a dropped connection, but not after a server's silence."""
     import requests
 
+    stalls = 0
     while True:
         before = _get_size(partial)
         try:
             return _download_rest(url, partial)
-        except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
-            if _get_size(partial) <= before:
+        except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError) as error:
+            if _get_size(partial) > before:
+                stalls = 0
+                continue
+            is_cut = isinstance(error, requests.exceptions.ChunkedEncodingError)
+            if stalls == RETRIES or not (is_cut or isinstance(_find_root_cause(error), ConnectionResetError)):
                 raise
+            time.sleep(RETRY_BACKOFF_S * 2**stalls if stalls else 0)
+            stalls += 1
+
+
+def _locate_certificates() -> str | bool:
+    """Trust what Python does, which includes SSL_CERT_FILE. With True, `requests` reads its own variables and list."""
+    if os.environ.get("REQUESTS_CA_BUNDLE") or os.environ.get("CURL_CA_BUNDLE"):
+        return True
+    return ssl.get_default_verify_paths().cafile or True
 
 
 def _download_rest(url: str, partial: Path) -> None:
@@ -122,9 +140,10 @@ def _download_rest(url: str, partial: Path) -> None:
     # A range counts the bytes of the encoded content, so the server must not compress it.
     headers = {"Accept-Encoding": "identity"} | ({"Range": f"bytes={have}-"} if have else {})
     retry = Retry(
-        total=3,
+        total=RETRIES,
         # A machine without internet should go on to the next source at once.
-        connect=3 if have else 0,
+        connect=RETRIES if have else 0,
+        read=False,
         other=0,
         status_forcelist=(408, 429, *range(500, 600)),
         backoff_factor=RETRY_BACKOFF_S,
@@ -134,7 +153,9 @@ def _download_rest(url: str, partial: Path) -> None:
     with requests.Session() as session:
         for scheme in ("http://", "https://"):
             session.mount(scheme, requests.adapters.HTTPAdapter(max_retries=retry))
-        with session.get(url, headers=headers, stream=True, timeout=_TIMEOUT_S) as response:
+        with session.get(
+            url, headers=headers, stream=True, timeout=_TIMEOUT_S, verify=_locate_certificates()
+        ) as response:
             if have and response.status_code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                 return
             response.raise_for_status()
@@ -152,8 +173,16 @@ def _get_size(file: Path) -> int:
     return file.stat().st_size if file.exists() else 0
 
 
-def _describe_root_cause(error: BaseException) -> str:
-    """Return the innermost message of a network error, such as "Connection refused"."""
+def _find_root_cause(error: BaseException) -> BaseException:
     while (inner := error.__cause__ or error.__context__) is not None:
         error = inner
-    return str(getattr(error, "strerror", None) or error)
+    return error
+
+
+def _describe_root_cause(error: BaseException) -> str:
+    """Return the innermost message of a network error, such as "Connection refused"."""
+    cause = _find_root_cause(error)
+    text = str(getattr(cause, "strerror", None) or cause)
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return f"{text}; if a proxy signs your traffic, set SSL_CERT_FILE or REQUESTS_CA_BUNDLE to its certificate"
+    return text

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from fedsim.core.run_files import (
+    METADATA_FILE,
     SPOOL_FILE,
 )
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.data_hash import LONGEST_PASS_OF_RUN, LONGEST_PASS_OF_STUDY, DataHasher, Digests, is_same_data
 from fedsim.engine.run.frozen_weights import hash_frozen_weights
 from fedsim.engine.run.run_description import (
     build_run_started_event,
@@ -31,10 +34,10 @@ from fedsim.run_folder.backup import RunResultsBackup, remove_results_backup
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.preprocessing import write_preprocessing
 from fedsim.run_folder.formats.rounds import read_round_events
-from fedsim.run_folder.metadata import hide_new_passwords, read_trained_by, write_run_metadata
+from fedsim.run_folder.metadata import SOURCES_KEY, hide_new_passwords, read_trained_by, write_run_metadata
 from fedsim.run_folder.mkl_branches import MklBranches
 from fedsim.run_folder.plugin_files import copy_plugin_sources
-from fedsim.run_folder.state import has_undelivered_events
+from fedsim.run_folder.state import has_undelivered_events, read_json
 from fedsim.run_folder.trained_by import TrainedBy, continue_after
 from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump
@@ -74,7 +77,9 @@ class RunOutputs:
         self.recorder = RunEventRecorder(sinks, EventLog(folder.path), catalog)
         self.backup: RunResultsBackup | None = None
         self.warm_start: WarmStart | None = None
-        self.sources: Mapping[str, object] = {}
+        # A study sets these, so that its runs share one pass over the data.
+        self.digests: Digests | None = None
+        self.sources: Mapping[str, Any] = {}
         self.trained_by: tuple[TrainedBy, ...] = ()
 
     def begin(self, experiment: Experiment, inherited: Iterable[Event] | None, after_round: int) -> None:
@@ -86,11 +91,12 @@ class RunOutputs:
         stored = format_scenario_header(experiment, self._hash) + dump(hide_new_passwords(self._given, folder.path))
         if inherited is None:
             folder.write_scenario(stored)
+        self.sources = self._describe_sources(experiment)
         self.write_metadata(experiment)
         copy_plugin_sources(folder, self._scenario)
         if self.backup is None:
             describe_population(experiment, folder.path)
-        new_run = NewRun(experiment.scenario, experiment.data, experiment.inputs)
+        new_run = NewRun(experiment.scenario, experiment.data, experiment.inputs, self.sources)
         self.warm_start = check_warm_start(new_run, is_remote=self._destination is not None)
         seen = None
         # Anyone who has the fingerprints can test whether an example was trained on.
@@ -108,6 +114,21 @@ class RunOutputs:
             # The scenario lets a run resume, which a branch must not do without its parent's results.
             self.recorder.flush()
             folder.write_scenario(stored)
+
+    def _describe_sources(self, experiment: Experiment) -> Mapping[str, Any]:
+        def digest(longest_pass: int) -> Digests:
+            if self.digests is not None:
+                return self.digests
+            return DataHasher(longest_pass).digest(experiment.scenario, experiment.data)
+
+        record = read_json(self._folder.path / METADATA_FILE)
+        if not record:
+            return {**self.sources, **digest(LONGEST_PASS_OF_RUN)}
+        stored: Mapping[str, Any] = record.get(SOURCES_KEY) or {}
+        if "pool" not in stored or is_same_data(stored, digest(LONGEST_PASS_OF_STUDY)):
+            return stored
+        # The run goes on with other data, so no digest describes what it has seen.
+        return {key: value for key, value in stored.items() if key not in ("data", "pool")}
 
     def write_metadata(self, experiment: Experiment) -> None:
         """Record what a resume must know, such as the kernel."""

@@ -18,7 +18,7 @@ from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.core.run_files import CLIENT_MODELS_FILE, PARAMS_FILE, ROUNDS_FILE
+from fedsim.core.run_files import CLIENT_MODELS_FILE, NEW_ID_NOTE, PARAMS_FILE, ROUNDS_FILE
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.branch.point import require_start
 from fedsim.engine.checkpoint.location import check_checkpoint_path, locate_checkpoints
@@ -28,6 +28,7 @@ from fedsim.engine.experiment.warnings import log_warnings
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.loop import noop_round_phase_callback
 from fedsim.engine.run.continuation import refuse_to_continue, require_same_jobs, require_same_reading
+from fedsim.engine.run.data_hash import Digests
 from fedsim.engine.run.folder import create_run_folder, list_optional_files, reopen_run_folder
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
@@ -439,6 +440,7 @@ def open_new_run(
     data: ClientData | None = None,
     inputs: Sequence[HashedInputFile] | None = None,
     signals: StopSignals | None = None,
+    digests: Digests | None = None,
     **options: Any,
 ) -> Iterator[RunSession]:
     """Create and lock the folder of a new run, and yield the `RunSession` with which the caller trains it."""
@@ -454,7 +456,7 @@ def open_new_run(
     if data is None:
         (scenario,) = keep_tests_unseen([scenario])
     experiment = build_experiment(scenario, data, inputs)
-    reject_leaks(experiment, is_remote=options.get("destination") is not None)
+    reject_leaks(experiment, digests, is_remote=options.get("destination") is not None)
     log_warnings(experiment)
     mkl.warn_of_missed_default()
     check_checkpoint_path(scenario)  # An invalid path must not leave an empty run folder behind.
@@ -463,7 +465,9 @@ def open_new_run(
         out, default, overwrite=overwrite, inputs=experiment.inputs, optional=list_optional_files(experiment)
     )
     with holding_run_folder(folder, options.get("destination")):
-        yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
+        session = RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
+        session.outputs.digests = digests
+        yield session
 
 
 @contextmanager
@@ -550,6 +554,10 @@ def open_existing_run(
         if problem := explain_missing_passwords(folder.path, repeated_overrides):
             yield _open_if_ended(folder.path, rounds, problem)
             return
+        if (folder.path / NEW_ID_NOTE).exists():
+            from fedsim.engine.run.copies import finish_separation
+
+            finish_separation(folder.path, read_previous_run(folder.path).scenario)
         previous = read_previous_run(folder.path)
         reject_changed_overrides_on_resume(folder.path, previous.scenario, repeated_overrides)
         scenario = previous.scenario if rounds is None else previous.extend_scenario_to_rounds(rounds)

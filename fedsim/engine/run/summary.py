@@ -18,7 +18,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.sampling_variance import summarize_sampling_variance
 from fedsim.engine.round.loop import AnyRoundLoop
 from fedsim.engine.round.plugin_metrics import REPLACED
-from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_data
+from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data
 from fedsim.engine.run.doubts import summarize_bias
 from fedsim.engine.run.outputs import RunOutputs
 from fedsim.engine.run.run_description import (
@@ -128,9 +128,8 @@ def _list_hashes(session: SessionState, status: str) -> Summary:
     summary["inputs"] = [_describe_input(file) for file in experiment.inputs]
     if unhashed := list_plugins_without_source_file(session.scenario):
         summary["unhashed"] = list(unhashed)
-    # An earlier session may have had other data.
-    if session.is_new and status in FINISHED_STATUSES and has_unhashed_data(session.scenario):
-        summary[DATA_HASH_KEY] = hash_data(experiment.data)
+    if status in FINISHED_STATUSES and has_unhashed_data(session.scenario):
+        summary[DATA_HASH_KEY] = session.outputs.sources.get("data")
     summary["schedule_hash"] = session.loop.schedule_hash.hexdigest() if session.loop else None
     summary["params_sha256"] = hash_params(session.results[1]) if session.results else None
     return summary

@@ -20,6 +20,7 @@ from fedsim.data import Partitioned, get_catalog
 from fedsim.data.plugin import get_split_seed_key
 from fedsim.data.time_split import LeakError
 from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.data_hash import DataHasher, Digests, has_unhashed_data, is_same_data
 from fedsim.engine.trained.record import describe_data
 from fedsim.engine.trained.seen_examples import (
     HELD_OUT,
@@ -36,7 +37,7 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.discovery import find_source_run
 from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preprocessing
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata
+from fedsim.run_folder.metadata import METADATA_ERRORS, SOURCES_KEY, RunMetadata
 from fedsim.run_folder.migrations.readings import recover_reading
 from fedsim.run_folder.plugin_files import is_unchanged
 from fedsim.scenario import Scenario, add_source_locations, from_dict, to_mapping
@@ -67,11 +68,12 @@ _NEW_TEST_SET = (
 
 
 class NewRun(NamedTuple):
-    """The run that starts from the weights."""
+    """The run that starts from the weights. Its `digests` are computed if they are needed and not given."""
 
     scenario: Scenario
     data: ClientData
     inputs: Sequence[HashedInputFile]
+    digests: Digests | None = None
 
 
 @dataclass(frozen=True)
@@ -85,7 +87,7 @@ class WarmStart:
     differences : all other warnings.
     unchecked : why a leak may have been missed.
     exchanged : why the weights would predict other classes than the run's.
-    may_be_same_data : whether `unchecked` is likely enough to hide a leak that the user must accept it.
+    must_accept : whether `unchecked` needs the user's key. It does unless the data are beyond fedsim's reach.
     """
 
     folder: Path
@@ -94,12 +96,12 @@ class WarmStart:
     differences: tuple[str, ...] = ()
     unchecked: str | None = None
     exchanged: str | None = None
-    may_be_same_data: bool = False
+    must_accept: bool = True
 
     @property
     def warnings(self) -> list[str]:
         """The lines to show before training."""
-        unchecked = None if self.may_be_same_data else self.unchecked
+        unchecked = None if self.must_accept else self.unchecked
         return [f"model.init: warning: {text}" for text in (unchecked, *self.differences) if text]
 
     def summarize(self) -> Summary:
@@ -108,12 +110,14 @@ class WarmStart:
         return {WARM_START: {key: text for key, text in section.items() if text}}
 
 
-def reject_leaks(experiment: Experiment, *, is_remote: bool) -> None:
+def reject_leaks(experiment: Experiment, digests: Digests | None, *, is_remote: bool) -> None:
     """Raise ScenarioError if a new run would be scored on examples that it or its source trains on."""
     if experiment.client_evaluation is not None:
         reject_scores_on_training_examples(experiment.scenario, experiment.data)
     try:
-        reject_leaking_source(NewRun(experiment.scenario, experiment.data, experiment.inputs), is_remote=is_remote)
+        reject_leaking_source(
+            NewRun(experiment.scenario, experiment.data, experiment.inputs, digests), is_remote=is_remote
+        )
     except LeakError as error:
         raise add_source_locations(experiment.scenario, error) from None
 
@@ -125,7 +129,7 @@ def reject_leaking_source(run: NewRun, *, is_remote: bool = False) -> None:
         return
     if found.exchanged:
         raise LeakError(f"task.positive: {found.exchanged}")
-    problem = found.unchecked if found.may_be_same_data else found.leak
+    problem = found.leak or (found.unchecked if found.must_accept else None)
     if problem and not run.scenario.evaluate.on_training_examples:
         raise LeakError(f"model.init: {problem}; `evaluate.on_training_examples: true` accepts such scores")
 
@@ -137,7 +141,7 @@ def check_warm_start(run: NewRun, *, is_remote: bool) -> WarmStart | None:
         weights = (Path(file.path) for file in run.inputs if file.key[:2] == ("model", "init"))
         if (path := next(weights, None)) and path.suffix == ".npz":
             reason = _ON_CLUSTER if is_remote else _NO_RUN
-            return WarmStart(path.parent, None, None, unchecked=reason, may_be_same_data=not is_remote)
+            return WarmStart(path.parent, None, None, unchecked=reason, must_accept=not is_remote)
         return None
     try:
         source = RunMetadata.read(folder)
@@ -156,29 +160,29 @@ def check_warm_start(run: NewRun, *, is_remote: bool) -> WarmStart | None:
     if privacy is not None and privacy.delta is not None:
         differences.append(f"epsilon does not cover what {folder} has learned from its data")
     scored = list_scored_examples(run.scenario, run.data)
-    is_same_data = _has_same_data(run, source)
+    has_fingerprints = scored is not None and seen is not None
     if scored is None or seen is None or _name_hashed_columns(record) != _name_hashed_columns(own):
         leak = _compare_splits(run, source, inherited.get("unreliable"))
     else:
         # Releases before 0.10 recorded the examples of their held-out clients as trained.
-        if is_same_data and not inherited and not _list_split_changes(HELD_OUT, run, source):
+        if (
+            HELD_OUT in scored
+            and not inherited
+            and _has_same_files(run, source)
+            and not _list_split_changes(HELD_OUT, run, source)
+        ):
             scored.pop(HELD_OUT, None)
         part = next((part for part, examples in scored.items() if len(find_leaks(examples, seen))), None)
         leak = part and _describe_leak(part, run, source)
     unchecked = None
-    may_be_same_data = False
-    has_fingerprints = scored is not None and seen is not None
     obstacle = _find_obstacle(record, own, has_fingerprints=has_fingerprints)
     # For the same data, the settings have shown whether the split is the same.
-    if not leak and obstacle and not is_same_data:
+    if not leak and obstacle and not _is_generated(run) and not _has_same_data(run, source):
         unchecked = _describe_unchecked(obstacle)
-        before, now = _list_data_files(run, source)
-        # Another file may hold the same rows in another form. Without fingerprints, this would refuse all transfer.
-        may_be_same_data = has_fingerprints and {*before.values()} != {*now.values()}
     elif not leak and inherited.get("unchecked"):
         unchecked = _describe_unchecked("their run began with weights that could not be checked")
     exchanged = _describe_exchange(record, own, source)
-    return WarmStart(folder, seen, leak, tuple(differences), unchecked, exchanged, may_be_same_data)
+    return WarmStart(folder, seen, leak, tuple(differences), unchecked, exchanged, run.scenario.client.app is None)
 
 
 def _describe_exchange(before: Mapping[str, Any], now: Mapping[str, Any], source: RunMetadata) -> str | None:
@@ -190,7 +194,23 @@ def _describe_exchange(before: Mapping[str, Any], now: Mapping[str, Any], source
     return f"the weights in `model.init` have {classes[1]!r} as their positive class, not {classes[0]!r}; {remedy}"
 
 
-def _has_same_data(run: NewRun, source: RunMetadata) -> bool:
+def _is_generated(run: NewRun) -> bool:
+    """Built-in generators draw their test sets from random numbers that no run trains on."""
+    return not isinstance(run.data, Partitioned) and not has_unhashed_data(run.scenario)
+
+
+def _has_same_data(run: NewRun, source: RunMetadata) -> bool | None:
+    if not has_unhashed_data(run.scenario):
+        return _has_same_files(run, source)
+    before = source.stored.record.get(SOURCES_KEY) or {}
+    now = run.digests
+    if not now and "pool" in before:
+        now = DataHasher().digest(run.scenario, run.data)
+    # Only the test set lies outside the pool. The other scored parts depend on the partition.
+    return is_same_data(before, now or {}, "pool" if _list_scored_parts(run) == [TEST] else "data")
+
+
+def _has_same_files(run: NewRun, source: RunMetadata) -> bool:
     """Return whether the runs have equal files and equal keys under `data`, except for some that choose the split."""
     before, now = _list_data_files(run, source)
     config = run.scenario.data
@@ -198,13 +218,13 @@ def _has_same_data(run: NewRun, source: RunMetadata) -> bool:
     has_same_keys = matches_stored_config(
         config, source.scenario["data"], [get_split_seed_key(config), *_MIGRATED_KEYS, *paths]
     )
-    return has_same_keys and [*before.values()] == [*now.values()] and isinstance(run.data, Partitioned)
+    return has_same_keys and [*before.values()] == [*now.values()]
 
 
 def _find_obstacle(before: Mapping[str, Any], now: Mapping[str, Any], *, has_fingerprints: bool) -> str | None:
     """Return why an example may have another fingerprint in the source, or none."""
     if not has_fingerprints:
-        return "one of the runs has no record of its examples, as for data that are read on demand"
+        return "the data may differ, and a run on lazy data or with privacy keeps no record of single examples"
     is_table = now["label"] is not None
     if is_table != (before.get("label") is not None):
         return "one run reads a table, and the other arrays or a frame"
@@ -257,17 +277,25 @@ def _compare_splits(run: NewRun, source: RunMetadata, inherited: str | None) -> 
     before, now = _list_data_files(run, source)
     is_same = source.scenario["data"]["dataset"] == scenario.data.dataset and not before and not now
     shares_files = before.keys() & now.keys() or {*before.values()} & {*now.values()}
-    if not (is_same or shares_files) or not isinstance(run.data, Partitioned):
+    if not (is_same or shares_files):
         return None
-    parts = [TEST] if scenario.validation is None else [VALIDATION]
-    if run.data.own is not None and scenario.evaluate.clients is not None:
-        parts.append(OWN)
-    if scenario.evaluate.held_out is not None:
-        parts.append(HELD_OUT)
-    for part in parts:
+    for part in _list_scored_parts(run):
+        # Data that fedsim does not split bring their own test sets.
+        if part != HELD_OUT and not isinstance(run.data, Partitioned):
+            continue
         if {*before.values()} != {*now.values()} or _list_split_changes(part, run, source):
             return _describe_leak(part, run, source)
     return inherited
+
+
+def _list_scored_parts(run: NewRun) -> list[str]:
+    scenario = run.scenario
+    parts = [TEST] if scenario.validation is None else [VALIDATION]
+    if isinstance(run.data, Partitioned) and run.data.own is not None and scenario.evaluate.clients is not None:
+        parts.append(OWN)
+    if scenario.evaluate.held_out is not None:
+        parts.append(HELD_OUT)
+    return parts
 
 
 def _list_data_files(run: NewRun, source: RunMetadata) -> list[dict[str, str]]:
@@ -279,9 +307,10 @@ def _list_split_changes(part: str, run: NewRun, source: RunMetadata) -> dict[str
     """Return the source's value of each key that gives this run other examples in `part`."""
     data = run.data
     seed_key = get_split_seed_key(run.scenario.data)
-    assert isinstance(data, Partitioned)
-    is_given = data.given_arrays is not None and data.given_arrays.has_test_set
-    is_random = data.time_split is None
+    is_given = is_random = True
+    if isinstance(data, Partitioned):
+        is_given = data.given_arrays is not None and data.given_arrays.has_test_set
+        is_random = data.time_split is None
 
     def read(settings: Mapping[str, Any]) -> dict[str, Any]:
         section = settings["data"]

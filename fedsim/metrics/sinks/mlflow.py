@@ -7,13 +7,14 @@ import logging
 import os
 import re
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from fedsim.core.addresses import drop_mask, restore_password
 from fedsim.core.errors import ScenarioError
@@ -39,8 +40,39 @@ _STATUSES = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KIL
 _RETRY_S = 10.0
 _CLOSING_S = 90.0
 """How long a run that has ended waits for a server to take its last values."""
-_CLIENT_DEFAULTS = {"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1", "MLFLOW_HTTP_REQUEST_TIMEOUT": "20"}
-"""MLflow's client would retry for four minutes in silence, and only these variables can change that."""
+
+
+class _ClientSettings:
+    """Sets MLflow's variables while a sink calls it, unless the user has. Nothing else can change these settings."""
+
+    VARIABLES: ClassVar = {
+        # MLflow would retry for four minutes in silence.
+        "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "1",
+        "MLFLOW_HTTP_REQUEST_TIMEOUT": "20",
+        # It would print the address with its password when the run ends.
+        "MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT": "true",
+    }
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._calls = 0
+        self._added: dict[str, str] = {}
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._calls:
+                self._added = {name: value for name, value in self.VARIABLES.items() if name not in os.environ}
+                os.environ.update(self._added)
+            self._calls += 1
+
+    def __exit__(self, *_: object) -> None:
+        with self._lock:
+            self._calls -= 1
+            for name in () if self._calls else self._added:
+                os.environ.pop(name, None)
+
+
+_client_settings = _ClientSettings()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,15 +135,10 @@ class MlflowSink(Sink):
         import mlflow
 
         uri = self._tracking or mlflow.get_tracking_uri()
-        if hide_passwords(uri) != uri:
-            # MLflow would print the address with its password when the run ends.
-            os.environ.setdefault("MLFLOW_SUPPRESS_PRINTING_URL_TO_STDOUT", "true")
         if uri.startswith(("http://", "https://")):
-            for name, value in _CLIENT_DEFAULTS.items():
-                os.environ.setdefault(name, value)
             check_tracker_reachable(uri, "start the MLflow server or correct `tracking`")
         try:
-            with _create_sqlite_database_if_new(uri):
+            with _client_settings, _create_sqlite_database_if_new(uri):
                 client = mlflow.MlflowClient(tracking_uri=uri)
                 self._experiment_id = _find_or_create_experiment(client, self._experiment)
         except Exception as error:  # MLflow passes on the errors of every database driver
@@ -139,7 +166,8 @@ class MlflowSink(Sink):
 
     def _try_to(self, send: Callable[[], None]) -> bool:
         try:
-            send()
+            with _client_settings:
+                send()
         except Exception as error:
             if not self._retry_at:
                 log.warning(
@@ -159,7 +187,8 @@ class MlflowSink(Sink):
                 return
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _RETRY_S)
-        self._finish()
+        with _client_settings:
+            self._finish()
 
     def _finish(self) -> None:
         try:

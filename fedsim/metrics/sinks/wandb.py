@@ -112,7 +112,8 @@ class WandbSink(Sink):
             mode=self._mode,
             resume="allow",
             reinit="create_new",  # a study has several runs open in one process
-            settings=wandb.Settings(silent=True, console="off"),
+            # W&B's metadata hold the command line, and its saved code the edits of a scenario. Both may have secrets.
+            settings=wandb.Settings(silent=True, console="off", x_disable_meta=True, save_code=False),
         )
         self._run.define_metric("*", step_metric="round")
 

@@ -18,6 +18,7 @@ from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.migrations import (
     client_files,
+    client_keys,
     gpu_precision,
     image_folders,
     image_targets,
@@ -62,6 +63,7 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
         image_folders.keep_folders_as_classes,
     ],
     12: [
+        client_keys.unmask_client_keys,
         gpu_precision.keep_gpu_precision,
     ],
 }

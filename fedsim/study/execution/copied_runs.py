@@ -38,8 +38,8 @@ from fedsim.study.execution.run_execution import (
     JobsByIndex,
     PlannedRun,
     compute_run_hash,
+    find_changed_source,
     find_finished_run,
-    identify_data,
     resolve_local_device,
     with_shared_results_database,
 )
@@ -63,7 +63,7 @@ def copy_finished_runs(plan: Sequence[PlannedRun], jobs: JobsByIndex, sources: S
         if (
             index not in copied
             and _is_same_run(original, plan[index])
-            and _has_same_sources(original, plan[index], sources)
+            and not find_changed_source(original, plan[index], sources)
         ):
             try:
                 copied[index] = _copy_run(original, targets[index], jobs[index].folder, pending[index])
@@ -136,11 +136,6 @@ def _is_same_run(folder: Path, planned: PlannedRun) -> bool:
     if branch is not None and mkl.has_branch(branch) and not mkl.is_default(branch):
         return False
     return on_cpu == (resolve_local_device(planned.scenario.engine) == "cpu") and not find_damaged_files(folder)
-
-
-def _has_same_sources(folder: Path, planned: PlannedRun, sources: SourceCheck) -> bool:
-    run = folder, planned.scenario, identify_data(planned.scenario, planned.inputs)
-    return sources.is_same_data(*run) and not sources.find_change(*run)
 
 
 def _copy_run(original: Path, address: str, folder: Path, scenario: Scenario) -> RunResult:

@@ -25,6 +25,7 @@ from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.core.run_files import LOCK_FILE, METADATA_FILE, SPOOL_FILE
 from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
+from fedsim.engine.run.data_hash import DataHasher, Digests, has_unhashed_data
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.metrics.output_paths import find_folder_of_original
 from fedsim.metrics.summary_types import Summary
@@ -55,7 +56,7 @@ from fedsim.scenario.plugins import (
 )
 from fedsim.scenario.sections import Engine, get_requested_device, to_serial_engine
 from fedsim.study.execution.cluster.connection import keep_ray_session_open
-from fedsim.study.execution.run_sources import SourceCheck, describe_sources
+from fedsim.study.execution.run_sources import SourceCheck, describe_imports
 from fedsim.study.execution.run_warnings import (
     UNCOUNTED,
     RunWarning,
@@ -185,6 +186,7 @@ class ExecutableRun:
     cluster_address : the address of the Ray cluster to run on, if any.
     final_folder : the folder's final path, if the results will be copied to another machine.
     is_trial : whether it is a trial of tuning.
+    passes : those that the study has made over lazy data; see `DataHasher`.
     """
 
     scenario: Scenario
@@ -194,6 +196,7 @@ class ExecutableRun:
     cluster_address: str | None = None
     final_folder: Path | None = None
     is_trial: bool = False
+    passes: Mapping[str, str] = field(default_factory=dict)
 
 
 JobsByIndex = dict[int, ExecutableRun]
@@ -259,7 +262,7 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun], sources: Source
                 or is_branch(path)
                 or is_outdated(path)
                 or is_deleted(reader, path)
-                or _find_changed_source(path, run, sources)
+                or find_changed_source(path, run, sources)
             ):
                 path = parent / f"{name}-{number}"
                 number = number + 1
@@ -267,7 +270,8 @@ def choose_run_folders(parent: Path, plan: Sequence[PlannedRun], sources: Source
     return folders
 
 
-def _find_changed_source(folder: Path, planned: PlannedRun, sources: SourceCheck) -> str:
+def find_changed_source(folder: Path, planned: PlannedRun, sources: SourceCheck) -> str:
+    """Say why the run in a folder may have had other data or imported code than the planned one, or return ""."""
     return sources.find_change(folder, planned.scenario, identify_data(planned.scenario, planned.inputs))
 
 
@@ -322,9 +326,20 @@ def split_finished_and_pending_runs(
                 overwrite,
                 planned.cluster_address,
                 is_trial=planned.trial is not None,
+                passes=_share_passes(planned, sources),
             )
     warn_of_unmeasured_metrics([(plan[index].scenario, result.summary) for index, result in finished.items()])
     return finished, jobs
+
+
+def _share_passes(planned: PlannedRun, sources: SourceCheck) -> Mapping[str, str]:
+    """Read lazy data here, so that no worker has to. A cluster may have other files under the same names."""
+    if planned.cluster_address is not None:
+        return {}
+    scenario = planned.scenario
+    if not sources.hasher.passes and getattr(scenario.data, "lazy", False) and has_unhashed_data(scenario):
+        sources.digest(scenario, identify_data(scenario, planned.inputs))
+    return sources.hasher.passes
 
 
 def _check_frozen_weights_unchanged(folder: Path, stored: FrozenWeightsHash, planned: PlannedRun) -> None:
@@ -365,7 +380,7 @@ def explain_why_runs_are_repeated(
             plugins = ", ".join(list_plugins_without_source_file(planned.scenario))
             return f"{plugins}: has no source file, so it may have changed"
         changes = describe_input_changes(same[-1].inputs or (), planned.inputs)
-        return "; ".join(changes) or _find_changed_source(same[-1].stored.folder, planned, sources)
+        return "; ".join(changes) or find_changed_source(same[-1].stored.folder, planned, sources)
 
     return [explain(run) for run in plan]
 
@@ -453,6 +468,8 @@ class SequentialScenarioRunner:
         self._stack = ExitStack()
         self._session: tuple[str, RaySession] | None = None
         self._data: tuple[Any, ClientData] | None = None
+        self._hasher = DataHasher()
+        self._digests: Digests | None = None
         self._data_warnings: list[RunWarning] = []
         self._data_texts: list[str] = []
 
@@ -479,6 +496,7 @@ class SequentialScenarioRunner:
             once += [warning.text for warning in self._data_warnings if files and warning.run == UNCOUNTED]
             self._data_texts = [*dict.fromkeys([*once, *(warning.text for warning in self._data_warnings)])]
             require_unchanged_input_files(files)  # The files may have changed during loading.
+            self._digests = None
             self._data = (cache_key, loaded)
         else:
             repeat_warnings(self._data_warnings)
@@ -510,6 +528,7 @@ class SequentialScenarioRunner:
         The pauses let the caller train the clients of several runs in one batch. If an unexpected exception occurs, its
         traceback is printed and the run is reported as failed.
         """
+        self._hasher.passes.update(job.passes)
         steps = self.run_pausing_each_round(
             job.scenario,
             job.folder,
@@ -559,6 +578,8 @@ class SequentialScenarioRunner:
 
         remember_passwords(scenario)
         data = self.load_data(scenario, inputs)
+        if self._digests is None:
+            self._digests = self._hasher.digest(scenario, data)
         common: Any = {
             "signals": self._signals,
             "data": data,
@@ -574,6 +595,7 @@ class SequentialScenarioRunner:
                         existing = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(existing, Run):
                         return existing
+                    existing.outputs.digests = self._digests
                     existing.data_warnings = self._data_texts
                     return Run.from_session(existing, (yield from existing.run_as_pausable_generator()))
             except NewerFormatError:
@@ -582,9 +604,11 @@ class SequentialScenarioRunner:
                 pass  # There is nothing to resume, so start from round 1.
         scenario = with_shared_results_database(scenario, folder)
         exists |= was_cut_off_at_start(folder)
-        with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
+        with open_new_run(
+            scenario, out=folder, overwrite=exists, inputs=inputs, digests=self._digests, **common
+        ) as session:
             record_in_memory_plugins(session.run_id, scenario)
-            session.outputs.sources = describe_sources(scenario, data)
+            session.outputs.sources = describe_imports(scenario)
             session.data_warnings = self._data_texts
             return Run.from_session(session, (yield from session.run_as_pausable_generator()))
 

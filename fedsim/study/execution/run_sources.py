@@ -14,12 +14,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedsim.core import ClientData, FedsimError, ScenarioError
+from fedsim.core import FedsimError, ScenarioError
 from fedsim.core.run_files import METADATA_FILE
-from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data, hash_loaded_data
+from fedsim.engine.run.data_hash import DataHasher, Digests, has_unhashed_data, is_same_data
 from fedsim.plugins.outside_imports import find_outside_imports
 from fedsim.plugins.stale_modules import find_files_edited_since_import
-from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import SOURCES_KEY
 from fedsim.run_folder.state import read_json
 from fedsim.scenario import Scenario
@@ -36,14 +35,10 @@ from fedsim.system.files import hash_file
 log = logging.getLogger(__name__)
 
 
-def describe_sources(scenario: Scenario, data: ClientData) -> dict[str, Any]:
-    """Return the sources of a run that starts now."""
-    sources: dict[str, Any] = {}
-    if has_unhashed_data(scenario):
-        sources["data"] = hash_loaded_data(data)
-    if imports := _find_imports(scenario):
-        sources["imports"] = {name: {"path": path, "sha256": hash_file(path)} for name, path in imports.items()}
-    return sources
+def describe_imports(scenario: Scenario) -> dict[str, Any]:
+    """Return the imports among the sources of a run that starts now."""
+    imports = {name: {"path": path, "sha256": hash_file(path)} for name, path in _find_imports(scenario).items()}
+    return {"imports": imports} if imports else {}
 
 
 def _find_imports(scenario: Scenario) -> dict[str, str]:
@@ -60,7 +55,9 @@ def _find_imports(scenario: Scenario) -> dict[str, str]:
 class SourceCheck:
     """Compares stored runs with today's sources. It loads each of a study's datasets once."""
 
-    _data_hashes: list[tuple[object, str | None]] = field(default_factory=list)
+    hasher: DataHasher = field(default_factory=DataHasher)
+    _digests: list[tuple[object, Digests]] = field(default_factory=list)
+    _own_folders: set[Path] = field(default_factory=set)
     _imports: dict[tuple[str, ...], dict[str, str]] = field(default_factory=dict)
 
     def find_change(self, folder: Path, scenario: Scenario, data_key: object) -> str:
@@ -70,38 +67,37 @@ class SourceCheck:
             return ""
         record = read_json(folder / METADATA_FILE)
         stored = record.get(SOURCES_KEY) or {}
+        # A run that this command has trained needs no proof.
+        if not record:
+            self._own_folders.add(folder)
+        needs_proof = folder not in self._own_folders and has_unhashed_data(scenario)
         # Loading the data comes first, because a data function may extend `sys.path`.
-        now = self._hash_data(scenario, data_key) if record and has_unhashed_data(scenario) else None
+        is_same = is_same_data(stored, self.digest(scenario, data_key)) if needs_proof else True
         key = tuple(str(file) for plugin in plugins.values() for file in plugin.files.values())
         if key not in self._imports:
             self._imports[key] = _find_imports(scenario)
         if changed := _list_changed_files(stored.get("imports", {}), self._imports[key]):
             return f"{changed[0]}: this imported code has changed"
-        return "" if now is None or now == stored.get("data") else "the loaded data have changed"
+        if is_same is None:
+            return "fedsim cannot tell whether the loaded data have changed"
+        return "" if is_same else "the loaded data have changed"
 
-    def is_same_data(self, folder: Path, scenario: Scenario, data_key: object) -> bool:
-        """Return whether a run is known to have had today's data. An equal sample does not show that."""
-        if not has_unhashed_data(scenario):
-            return True
-        has_whole_hash = bool(read_summary(folder).get(DATA_HASH_KEY))
-        stored = read_json(folder / METADATA_FILE).get(SOURCES_KEY) or {}
-        return has_whole_hash and stored.get("data", "") == self._hash_data(scenario, data_key)
-
-    def _hash_data(self, scenario: Scenario, key: object) -> str | None:
-        for known, digest in self._data_hashes:
+    def digest(self, scenario: Scenario, key: object) -> Digests:
+        """Return the digests of today's data, which `key` identifies."""
+        for known, digests in self._digests:
             if known == key:
-                return digest
+                return digests
         warnings: list[RunWarning] = []
         try:
             with divert_warnings(warnings.append), attribute_warnings("any"):
-                digest = hash_loaded_data(scenario.load_data())
+                digests = self.hasher.digest(scenario, scenario.load_data())
         except FedsimError as error:  # The data may exist only on a cluster.
-            log.warning("cannot check whether the data have changed since the stored runs: %s", error)
-            digest = None
+            log.info("the data cannot be compared with those of stored runs: %s", error)
+            digests = {}
         # The runs report their own warnings, except those that a reader logs only once in a process.
         repeat_warnings([warning for warning in warnings if warning.run == UNCOUNTED])
-        self._data_hashes.append((key, digest))
-        return digest
+        self._digests.append((key, digests))
+        return digests
 
 
 def _list_changed_files(stored: Mapping[str, Mapping[str, str]], imports: Mapping[str, str]) -> list[str]:

@@ -386,7 +386,7 @@ class _StudyWorker:
             with self._signals.defer_signals():  # An interrupt here would leave an untracked process.
                 self._start_process()
         sent = {
-            index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.overwrite)
+            index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.overwrite, job.passes)
             for index, job in jobs.items()
         }
         self.connection.send(sent)
@@ -488,8 +488,10 @@ def _execute_jobs_from_parent(hosts: int, gpu: str | None, mkl_branch: str | Non
                 # The parent has shown the warnings about these scenarios.
                 with divert_warnings(lambda _: None):
                     jobs = {
-                        index: ExecutableRun(from_dict(mapping, folder=origin), folder, inputs, overwrite)
-                        for index, (mapping, origin, folder, inputs, overwrite) in connection.recv().items()
+                        index: ExecutableRun(
+                            from_dict(mapping, folder=origin), folder, inputs, overwrite, passes=passes
+                        )
+                        for index, (mapping, origin, folder, inputs, overwrite, passes) in connection.recv().items()
                     }
                 execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in jobs.items()}, send_result)
     except (EOFError, ConnectionError, Stopped):

@@ -24,7 +24,7 @@ from fedsim.core.run_files import (
     SPOOL_FILE,
 )
 from fedsim.engine.checkpoint.location import locate_checkpoints
-from fedsim.engine.run.copies import separate_copy
+from fedsim.engine.run.copies import finish_separation, separate_copy
 from fedsim.metrics.config import MetricsConfig, SinkConfig
 from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.events import Event, RunEnded, RunStarted, new_run_id
@@ -140,6 +140,7 @@ class ReturnedRun:
 
     def read_partial_files(self, worker_scenario: Scenario) -> dict[str, bytes]:
         """Return the files from which a worker continues the run, or none if it starts at round 1."""
+        finish_separation(self._folder, self._scenario)
         run = None if self.job.overwrite else self._read_stored_id()
         if run is None or not run_used_same_plugin_objects(run, self._scenario):
             return {}

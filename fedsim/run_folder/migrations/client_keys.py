@@ -1,0 +1,51 @@
+"""Options such as `client_key`, which releases up to 0.13 took for secrets and masked."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from fedsim.core.errors import ScenarioError
+from fedsim.core.secret_options import MASK, TOP, OptionPlace, fill_secret, name_variable, read_secret
+from fedsim.run_folder.kept_passwords import read_kept_addresses
+from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario import find_parent_container
+from fedsim.scenario.raw_scenario import read_scenario
+from fedsim.scenario.yaml_tree import yaml_node_to_python_value
+
+_NAME = re.compile(r"client[\W_]*keys?$", re.IGNORECASE)
+
+
+def unmask_client_keys(scenario: dict[str, Any], stored: StoredRun) -> None:
+    """Take each value from where that release did: a variable, the kept secrets, or the scenario's file."""
+    for path, place in _find_masks(scenario, (), TOP):
+        masked = str(place._replace(secret_name="secret").to_address(MASK))
+        addresses = [one for one in read_kept_addresses(stored.record["run"]) if one.startswith(masked[: -len(MASK)])]
+        if given := os.environ.get(name_variable(masked)):
+            addresses.insert(0, fill_secret(masked, given))
+        value = read_secret(addresses[0]) if addresses else _read_from_file(stored, path)
+        section, name = find_parent_container(scenario, path)
+        section[name] = value
+
+
+def _find_masks(value: Any, path: tuple[str, ...], place: OptionPlace) -> Iterator[tuple[tuple[str, ...], OptionPlace]]:
+    if isinstance(value, dict):
+        for key, child in value.items():
+            yield from _find_masks(child, (*path, key), place.enter(value).step(key))
+    elif isinstance(value, list):
+        for index, child in enumerate(value):
+            yield from _find_masks(child, (*path, str(index)), place.step(index))
+    elif value == MASK and not place.secret_name and any(_NAME.search(str(key)) for key in path):
+        yield path, place
+
+
+def _read_from_file(stored: StoredRun, path: tuple[str, ...]) -> Any:
+    with suppress(ScenarioError, LookupError, TypeError):
+        tree = read_scenario(stored.record["scenario_file"], ()).tree
+        written = yaml_node_to_python_value(tree) if tree else {}
+        section, name = find_parent_container(written, path)
+        return section[name]
+    return MASK
