@@ -79,6 +79,8 @@ def hide_option(name: str, value: object) -> object:
     """Return an option's value for a label or a table."""
     if is_secret(name, value):
         return MASK
+    if isinstance(value, list | tuple) and any(hide_option(name, item) is not item for item in value):
+        return [hide_option(name, item) for item in value]
     return hide_address_password(value) if isinstance(value, str) and is_address(value) else value
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from fedsim.core.addresses import hide_address_password as hide_address_password
-from fedsim.core.addresses import hide_known_secrets, hide_option
+from fedsim.core.addresses import hide_known_secrets, hide_option, is_address
 from fedsim.core.addresses import hide_passwords as hide_passwords
 from fedsim.metrics.events import Event, Notice, RunEnded, RunStarted
 
@@ -20,7 +20,7 @@ def describe_error(error: BaseException) -> str:
 def hide_nested_passwords(value: Any) -> Any:
     """Replace the passwords in all strings of nested mappings and lists."""
     if isinstance(value, str):
-        return hide_passwords(value)
+        return hide_passwords(hide_address_password(value) if is_address(value) else value)
     if isinstance(value, Mapping):
         return {key: hide_nested_passwords(hide_option(str(key), item)) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from math import prod
 
-from fedsim.core.secret_options import MASK, is_secret
+from fedsim.core.addresses import hide_option
 from fedsim.metrics.passwords import hide_nested_passwords
 from fedsim.scenario.checks.compare_entries import FIXED_IN_VARIANTS
 from fedsim.scenario.key_hints import suggest_scenario_key
@@ -110,8 +110,8 @@ def _name_values(axis: str, values: list[object]) -> list[str]:
     """
     names = []
     for number, value in enumerate(values, start=1):
-        if is_secret(axis, value):
-            names.append(f"{MASK} {number}")
+        if isinstance(value, str | int) and (hidden := hide_option(axis, value)) != value:
+            names.append(f"{hidden} {number}")
         elif isinstance(value, Mapping):
             options = ((key, format_setting(option)) for key, option in hide_nested_passwords(value).items())
             names.append(", ".join(text if key in TAG_KEYS else f"{key} = {text}" for key, text in options))

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from fedsim.core.addresses import hide_option
 from fedsim.core.config.key_aliases import ALIASES
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario.config_types import (
@@ -92,14 +93,14 @@ def is_overridden(path: KeyPath, overridden: Iterable[KeyPath]) -> bool:
     return any(key[: len(path)] == path[: len(key)] for key in overridden)
 
 
-def format_node(node: Node) -> str:
-    """Write a value on one line, shortened, and without the credentials of a URL."""
+def format_node(node: Node, name: str = "") -> str:
+    """Write the value of the key `name` on one line, shortened, and without secrets."""
     if isinstance(node, MappingNode):
-        text = "{" + ", ".join(f"{key}: {format_node(entry.node)}" for key, entry in node.entries.items()) + "}"
+        text = "{" + ", ".join(f"{key}: {format_node(entry.node, key)}" for key, entry in node.entries.items()) + "}"
     elif isinstance(node, ListNode):
-        text = "[" + ", ".join(map(format_node, node.items[:MAX_VALUE_LENGTH])) + "]"
+        text = "[" + ", ".join(format_node(item, name) for item in node.items[:MAX_VALUE_LENGTH]) + "]"
     elif isinstance(node.value, str):
-        text = re.sub(r"://[^/\s]*@", "://***@", node.value)
+        text = re.sub(r"://[^/\s]*@", "://***@", str(hide_option(name, node.value)))
     else:
         text = format_value(node.value)
     return escape_control_characters(text if len(text) <= MAX_VALUE_LENGTH else f"{text[:MAX_VALUE_LENGTH]}...")
@@ -123,8 +124,9 @@ class _Comparison:
         if is_overridden(path, self.overridden):
             fate = "overruled"
             expected = False
-        text = f"{'.'.join(cause_path)}: {format_node(cause)}"
-        self.changes.append(Change(path, format_node(old), old.location, fate, text, cause.location, expected))
+        text = f"{'.'.join(cause_path)}: {format_node(cause, '.'.join(cause_path))}"
+        value = format_node(old, ".".join(path))
+        self.changes.append(Change(path, value, old.location, fate, text, cause.location, expected))
 
     def compare(self, old: Node, new: Node, annotation: Any, path: KeyPath) -> None:
         if old is new or parse_reference(new) == path or old is find_yaml_node_at_path(new, [REFERENCE_KEY]):
@@ -181,7 +183,7 @@ def _append(history: History, comparison: _Comparison) -> History:
     def is_settled(change: Change) -> bool:
         later = comparison.written.get(change.path)
         if change.fate == "overruled":
-            return later is not None and format_node(later) == change.value
+            return later is not None and format_node(later, ".".join(change.path)) == change.value
         return later is not None or change.path in lost
 
     earlier = (replace(change, expected=True) if is_settled(change) else change for change in history.changes)

@@ -232,9 +232,9 @@ def _find_varied_overrides(
         node = find_yaml_node_at_path(origin.tree, path)
         # A rate without listed values starts its search from the scenario's.
         if values and node is not None and is_overridden(path, origin.history.overridden):
-            tried = format_node(python_value_to_yaml_node(list(values), node.location))
+            tried = format_node(python_value_to_yaml_node(list(values), node.location), key)
             cause = "the axis" if command == "phase" else "tuning"
-            text = f"{format_node(node)} has no effect where {cause} replaces it with the values {tried}"
+            text = f"{format_node(node, key)} has no effect where {cause} replaces it with the values {tried}"
             yield build_error_at_location(node.location, key, text)
 
 
@@ -262,7 +262,9 @@ def _find_values_replaced_by_groups(scenario: Scenario, runs: Sequence[Scenario]
             # `find_replaced_by_groups` reports the scenario's own overrides.
             is_own = key in origin.history.overridden and explain_replacement_by_groups(scenario, key)
             if not is_own or format_node(node) != format_node(find_yaml_node_or_ancestor(origin.tree, key)):
-                yield build_error_at_location(node.location, ".".join(key), f"{format_node(node)} {text}")
+                yield build_error_at_location(
+                    node.location, ".".join(key), f"{format_node(node, '.'.join(key))} {text}"
+                )
 
 
 def _find_axes_replaced_by_groups(

@@ -16,7 +16,7 @@ from typing import Any, TypedDict
 
 from fedsim import strategies
 from fedsim.core import personalization
-from fedsim.core.addresses import hide_option, hide_passwords
+from fedsim.core.addresses import hide_address_password, hide_option, hide_passwords, is_address
 from fedsim.core.config.explicit_keys import get_implied_defaults
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
 from fedsim.core.secret_options import MASK
@@ -50,7 +50,7 @@ def format_setting(value: Any) -> str:
             return repr(float(text)).removesuffix(".0")
         except ValueError:
             return text
-    return hide_passwords(text) if "://" in text else text
+    return hide_passwords(hide_address_password(text)) if "://" in text or is_address(text) else text
 
 
 def flatten_settings(value: Any, key: str) -> dict[str, str]:

@@ -116,7 +116,10 @@ def test_no_study_shows_a_secret_that_it_varies(section, name, capfd, caplog, qu
     command = "sweep" if section == "sweep" else "compare"
     codes = [main([command, "s.json", "--parallel", "1", "--out", "runs/s"]), main(["table", "runs/s"])]
     main(["plan", "s.json"])
-    main(["validate", "s.json", "--show"])
+    main(["validate", "s.json", "--show", "--set", f"data.{name}={json.dumps(values[1])}"])
+    Path("base.json").write_text(json.dumps({"extends": "s.json", "data": {name: values[1]}}))
+    main(["validate", "base.json", "--show"])
+    Path("base.json").unlink()
     shown = "".join(capfd.readouterr()) + caplog.text
     assert find_leaks(shown) == []
     assert codes == [0, 0], shown

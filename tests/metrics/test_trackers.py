@@ -309,3 +309,14 @@ def test_wandb_online_stops_before_training_if_it_cannot_work(
     assert line.startswith("metrics.sinks: ")
     assert named in line
     assert not (tmp_path / "run" / "rounds.csv").exists()
+
+
+def test_mlflow_has_short_timeouts_only_while_the_sink_calls_it(tracking_uri: str, tmp_path: Path) -> None:
+    before = dict(os.environ)
+    seen = []
+    sink = mlflow.MlflowSink("fedsim", tracking_uri)
+    sink._try_to(lambda: seen.append(os.environ["MLFLOW_HTTP_REQUEST_TIMEOUT"]))
+    sink.write(EVENTS)
+    sink.close()
+    assert seen == ["20"]
+    assert {name for name in os.environ if name.startswith("MLFLOW_") and name not in before} == set()

@@ -6,6 +6,8 @@ import json
 import re
 from typing import Any
 
+from fedsim.core.addresses import hide_option
+from fedsim.metrics.passwords import hide_nested_passwords
 from fedsim.scenario import Scenario, get_value_sources
 from fedsim.scenario.changes import format_node
 from fedsim.scenario.error_messages import escape_control_characters
@@ -29,10 +31,10 @@ def format_values(scenario: Scenario) -> list[str]:
         for index, node in enumerate(listed.items):
             values[f"compare.{index}"] = ValueWithSource(format_node(node), node.location.source, node.location)
     width = max(map(len, values))
-    lines = (
-        f"  {key:<{width}}  {_format_value(item.value):<{VALUE_WIDTH}}  {_format_origin(key, item, history)}"
-        for key, item in values.items()
-    )
+    lines = []
+    for key, item in values.items():
+        shown = _format_value(hide_nested_passwords(hide_option(key, item.value)))
+        lines.append(f"  {key:<{width}}  {shown:<{VALUE_WIDTH}}  {_format_origin(key, item, history)}")
     return [*map(escape_control_characters, lines)]
 
 
