@@ -25,7 +25,12 @@ from flwr.clientapp import ClientApp
 from flwr.clientapp.typing import ClientAppCallable, Mod
 from flwr.common.constant import ErrorCode, SType
 from flwr.common.serde import recorddict_from_proto, recorddict_to_proto
-from flwr.compat.common.recorddict_compat import fitins_to_recorddict, recorddict_to_fitres
+from flwr.compat.common.recorddict_compat import (
+    evaluateins_to_recorddict,
+    fitins_to_recorddict,
+    recorddict_to_evaluateres,
+    recorddict_to_fitres,
+)
 from flwr.proto.recorddict_pb2 import RecordDict as ProtoRecordDict
 from flwr.server.utils.validator import validate_message
 from flwr.serverapp import ServerApp
@@ -61,6 +66,17 @@ def restoring_task_identity() -> Iterator[None]:
         yield
     finally:
         TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id = identity
+
+
+@contextmanager
+def having_task_identity() -> Iterator[None]:
+    """Let a block create messages where Flower's runtime has set no identity, as in `start_server`."""
+    if TaskIdentity._run_id is not None:
+        yield
+        return
+    with restoring_task_identity():
+        TaskIdentity.task_id = TaskIdentity.run_id = TaskIdentity.node_id = 1
+        yield
 
 
 def reload_telemetry_setting() -> None:

@@ -67,6 +67,9 @@ class FedAU(Rule[IntervalEstimatorState]):
         after = participation_intervals.update_interval_estimator(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
+    def admit(self, state: IntervalEstimatorState, population: Population) -> IntervalEstimatorState:
+        return participation_intervals.resize_interval_estimator(state, population.num_clients)
+
     def build_diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
         """Report the w_i, and whose interval the cutoff closed."""
         return participation_intervals.build_diagnostics(state, cohort, self.cutoff)

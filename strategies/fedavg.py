@@ -90,6 +90,14 @@ class FedAvg(Rule[InverseProbabilities]):
         return after, sums["update"]
 
     @property
+    def admits_clients(self) -> bool:
+        needs_all = self.normalise == "inverse_probability" and self.probabilities != "estimated"
+        return super().admits_clients and not needs_all
+
+    def admit(self, state: InverseProbabilities, population: Population) -> InverseProbabilities:
+        return state.admit(population)
+
+    @property
     def privacy_kinds(self) -> tuple[str, ...]:
         """Estimated probabilities give no bound on a client's weight, which central noise needs."""
         is_estimated = self.normalise == "inverse_probability" and self.probabilities == "estimated"

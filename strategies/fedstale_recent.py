@@ -103,6 +103,10 @@ class FedStaleRecent(Rule[RecentState]):
             v += self.beta / a[counted].sum() * (sums["present"] + sums["absent"])
         return after, v
 
+    def admit(self, state: RecentState, population: Population) -> RecentState:
+        kept = state.last_round[: population.num_clients]
+        return RecentState(state.inverse.admit(population), np.pad(kept, (0, population.num_clients - len(kept))))
+
     def _mark_recent(self, state: RecentState, cohort: Cohort) -> Mask:
         return mark_recent(state.last_round, cohort.round, self.max_age)
 

@@ -60,6 +60,13 @@ class InverseProbabilities:
             return False
         return np.array_equal(known, population.probabilities)
 
+    def admit(self, population: Population) -> InverseProbabilities:
+        """Return these weights for a population with other clients at its end."""
+        estimator = self.estimator
+        if estimator is not None:
+            estimator = participation_intervals.resize_interval_estimator(estimator, population.num_clients)
+        return replace(self, population=population, estimator=estimator)
+
     def update_estimate(self, cohort: Cohort) -> InverseProbabilities:
         """Update the estimated probabilities with one round's participants. Empty and skipped rounds count too."""
         if self.estimator is None:

@@ -44,6 +44,13 @@ def create_interval_estimator(num_clients: int) -> IntervalEstimatorState:
     )
 
 
+def resize_interval_estimator(intervals: IntervalEstimatorState, num_clients: int) -> IntervalEstimatorState:
+    """Return the estimate for the first `num_clients` clients. New ones start as in round 1."""
+    new = create_interval_estimator(max(0, num_clients - len(intervals.weight)))
+    pairs = (intervals.closed, new.closed), (intervals.open, new.open), (intervals.weight, new.weight)
+    return IntervalEstimatorState(*(np.append(old[:num_clients], added) for old, added in pairs))
+
+
 def update_interval_estimator(
     intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None
 ) -> IntervalEstimatorState:

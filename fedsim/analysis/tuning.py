@@ -26,8 +26,10 @@ from fedsim.analysis.views.table import (
     format_settings,
 )
 from fedsim.core import Strategy
+from fedsim.core.addresses import hide_option
 from fedsim.metrics.catalog import MetricCatalog, get_process_catalog
 from fedsim.metrics.metric import Metric
+from fedsim.metrics.passwords import hide_nested_passwords
 from fedsim.metrics.registry import describe_if_higher_or_lower_is_better, get_display_name
 from fedsim.metrics.validity import UNDEFINED
 
@@ -149,6 +151,7 @@ class GridSearchResults:
     untried: Mapping[str, tuple[Mapping[str, float], ...]] = field(default_factory=dict)
     margins: Mapping[str, float | None] = field(default_factory=dict)
     endings: Mapping[str, str] = field(default_factory=dict)
+    validation_source: str = "training"
     _names: Mapping[str, str] | None = field(default=None, kw_only=True, compare=False)
     _catalogs: Mapping[str, MetricCatalog] | None = field(default=None, kw_only=True, compare=False, repr=False)
 
@@ -267,7 +270,7 @@ class GridSearchResults:
         on = (
             "the objective itself"
             if self.validation_fraction is None
-            else f"{self.validation_fraction:.3g} of the training examples, held out"
+            else f"{self.validation_fraction:.3g} of the {self.validation_source} examples, held out"
         )
         return f"{self._score_name} on {on}"
 
@@ -282,7 +285,10 @@ class GridSearchResults:
         rows = [
             (
                 point.label,
-                *(format_hyperparameter_value(point.values[key]) if key in point.values else "" for key in keys),
+                *(
+                    format_hyperparameter_value(hide_option(key, point.values[key])) if key in point.values else ""
+                    for key in keys
+                ),
                 format_mean_with_interval(compute_t_confidence_interval(list(point.results)), self._define(point.label))
                 if point.has_score
                 else "–",
@@ -307,7 +313,7 @@ class GridSearchResults:
         return pd.DataFrame(
             {
                 "strategy": point.label,
-                **{key: _to_dataframe_value(point.values.get(key)) for key in self.axes},
+                **{key: _to_dataframe_value(hide_option(key, point.values.get(key))) for key in self.axes},
                 "seed": seed,
                 "metric": self._get_metric(point.label),
                 "value": value,
@@ -324,7 +330,7 @@ class GridSearchResults:
         cells = [
             {
                 "label": point.label,
-                "values": dict(point.values),
+                "values": hide_nested_passwords(point.values),
                 "results": point.results,
                 "picked": self.best_settings_by_method[point.label] is point,
                 "edges": self.find_hyperparameters_at_grid_edge(point),

@@ -15,7 +15,6 @@ from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
 from fedsim import flower_private
-from fedsim.clients import gpu
 from fedsim.core import Reply, Task
 from fedsim.core.aggregation_requests import DELTA, Vector
 from fedsim.core.errors import HostLostError as HostLostError
@@ -212,6 +211,8 @@ class NodeGrid(FlowerGridWithFixedNodes):
 
     def get_device_name(self) -> str:
         """Return `cpu`, or the model names of the GPUs on which the clients train."""
+        from fedsim.clients import gpu  # It imports PyTorch, which a ServerApp need not have.
+
         return gpu.get_gpu_name() if self.device == "cuda" else "cpu"
 
     @abstractmethod

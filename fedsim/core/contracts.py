@@ -77,6 +77,7 @@ class Population(ConstantDuringRun):
     held_out : (N,) a mask of the clients that never train, or None. A rule gets a population without these clients.
     layout : the names and shapes of the model's parameters, or None outside a run.
     attackers : the clients that attack, or None. Only an oracle may use them.
+    arrivals : (N,) in the replay of an open fleet, the rising rounds in which the clients were first seen.
 
     Examples
     --------
@@ -94,6 +95,7 @@ class Population(ConstantDuringRun):
     held_out: npt.NDArray[np.bool_] | None = field(default=None, kw_only=True)
     layout: Layout | None = field(default=None, kw_only=True)
     attackers: Attackers | None = field(default=None, kw_only=True)
+    arrivals: Ids | None = field(default=None, kw_only=True)
 
     @property
     def num_clients(self) -> int:
@@ -126,6 +128,18 @@ class Population(ConstantDuringRun):
             held_out=None if self.held_out is None or not self.held_out[clients].any() else self.held_out[clients],
             attackers=None if self.attackers is None else replace(self.attackers, mask=self.attackers.mask[clients]),
         )
+
+
+def compute_objective_weights(weights: str, num_examples: npt.NDArray[np.int64]) -> Vector:
+    """Return each client's weight in the objective: 1/N for "uniform", or its share of all "examples".
+
+    >>> compute_objective_weights("examples", np.array([1, 3]))
+    array([0.25, 0.75])
+    """
+    if weights == "uniform":
+        return np.ones(len(num_examples)) / len(num_examples)
+    shares: Vector = num_examples / num_examples.sum()
+    return shares
 
 
 @dataclass(frozen=True)
@@ -550,6 +564,17 @@ class Rule(TracksExplicitKeys, Strategy[StateT], ClientHooks, ABC):
     def get_server_lr(self, round: int) -> float:
         """Return the server learning rate for the given round. The first round is round 1."""
         return self.server_lr if self.server_schedule is None else self.server_schedule.get_lr(self.server_lr, round)
+
+    @property
+    def admits_clients(self) -> bool:
+        """Whether the rule needs only the clients that it has seen, and defines `admit`. A fleet may then be open."""
+        # A subclass with its own `start` may keep more for each client.
+        owner = next(kind for kind in type(self).__mro__ if {"start", "admit"} & vars(kind).keys())
+        return "admit" in vars(owner) and owner is not Rule
+
+    def admit(self, state: StateT, population: Population) -> StateT:
+        """Return the state for other weights and another N. Clients are added or removed at the end."""
+        raise NotImplementedError
 
     @abstractmethod
     def start(self, params: Parameters, population: Population) -> StateT:

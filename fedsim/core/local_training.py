@@ -16,7 +16,7 @@ from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.flower_project import Value, find_learning_rate_option, read_flower_project
+from fedsim.core.flower_project import Value, read_flower_project
 from fedsim.core.objective import AnyObjective
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.text_plan import TextPlan
@@ -29,7 +29,9 @@ BUILT_IN_STEP_OPTIONS = (
     *("precision", "accumulate", "gradient_checkpointing"),
 )
 """Options of the built-in training step. They do not apply to custom training."""
-BATCH_OPTIONS = ("local_steps", "local_epochs", "batch_size", "drop_last", "augment")
+LENGTH_OPTIONS = ("local_steps", "local_epochs", "batch_size")
+"""Options that say how long a client trains. For a Flower app, they only state it for the simulated time."""
+BATCH_OPTIONS = ("drop_last", "augment")
 METHOD_OPTIONS = ("samples", "epsilon")
 """Options that only one training method accepts."""
 _OPTIMIZERS = create_lazy_catalog("fedsim.optimizers", "name")
@@ -65,7 +67,7 @@ class LocalTrainingConfig(TracksExplicitKeys):
     """Examples per step. A client with fewer examples uses all of them."""
     lr: Annotated[float, Ge(0)] = 0.1
     """Learning rate of the first round. The default is the optimizer's: 0.1 for sgd, 0.001 for adam and adamw, and 0.01
-    for adagrad."""
+    for adagrad. For a Flower app, it is the app's option `lr` or `learning-rate`."""
     lr_decay: Annotated[float, Gt(0)] = 1.0
     """Exponential decay: the learning rate of round r is lr * lr_decay**(r - 1). A shorthand for `schedule`."""
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.0
@@ -123,9 +125,10 @@ class LocalTrainingConfig(TracksExplicitKeys):
     run_config: Mapping[str, Value] = field(default_factory=dict, hash=False, metadata=ADDED_LATER)
     """Overrides for the Flower app's options, as with `flwr run --run-config`."""
     train_config: Mapping[str, Value] = field(default_factory=dict, hash=False, metadata=ADDED_LATER)
-    """Values that the Flower app receives in `config`, in addition to `server-round`. `lr` defaults to the app's option
-    `lr` or `learning-rate`, and otherwise to client.lr.
-    """
+    """Values that the Flower app receives in `config`, in addition to `server-round` and the round's rate `lr`."""
+    sizes: Literal["replies", "data"] = field(default="replies", metadata=ADDED_LATER)
+    """Where `strategy.weights: examples` finds the sizes of a Flower app's clients: in the `num-examples` of their
+    replies, for which each client trains once before the run, or in the scenario's `data`."""
 
     drop_last: bool = field(default=False, metadata=ADDED_LATER)
     """Drop the incomplete last batch of each pass. A client with fewer examples than `batch_size` still trains on one
@@ -199,8 +202,8 @@ class LocalTrainingConfig(TracksExplicitKeys):
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield (option name, error message) for each conflict between the local training options."""
         if self.app is None:
-            for key in ("run_config", "train_config"):
-                if getattr(self, key):
+            for key, default in (("run_config", {}), ("train_config", {}), ("sizes", "replies")):
+                if getattr(self, key) != default:
                     yield key, "only applies to a Flower app; set client.app, or remove this key"
         elif not isinstance(self.work, BuiltInTraining):
             yield "work", "client.work and client.app both define the local training; remove one of them"
@@ -245,13 +248,9 @@ class LocalTrainingConfig(TracksExplicitKeys):
         for key in self.run_config:
             if key not in project.options:
                 yield f"run_config.{key}", f"the Flower app has no such option; it has {options}"
-        rate = find_learning_rate_option({**project.options, **self.run_config})
-        lr_key = "train_config.lr" if "lr" in self.train_config else rate and f"run_config.{rate}"
-        if not lr_key:
-            return
-        for f in fields(self):
+        for f in fields(self) if "lr" in self.train_config else ():
             if f.name in ("lr", "lr_decay", "schedule") and getattr(self, f.name) != f.default:
-                yield f.name, f"the Flower app has its own learning rate; set client.{lr_key} instead"
+                yield f.name, "client.train_config.lr also sets the app's learning rate; remove one of them"
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
         """Return the source files of the Flower app in `client.app`, which are hashed to identify the run."""

@@ -23,6 +23,7 @@ from typing import Any, Protocol
 from zipfile import BadZipFile
 
 import numpy as np
+import numpy.typing as npt
 from safetensors import SafetensorError
 from safetensors.numpy import load as from_safetensors
 from safetensors.numpy import save as to_safetensors
@@ -60,6 +61,7 @@ GRAPH_FILE = "graph.csv"
 KEPT = "#kept."
 AVERAGE = "#average"
 AVAILABLE = "#available"
+SIZES = "#sizes"
 CURRENT_INTEGERS = "#current_integers"
 """Missing in a state of release 0.6, which may have kept the initial integers."""
 
@@ -123,6 +125,7 @@ class Deployment:
         self._cohorts = np.zeros((0, (population.num_clients + 7) // 8), np.uint8)
         self._state_file = self.path / CHECKPOINT_FOLDER / "state.npz"
         self._owns_replay = True
+        self._has_new_rounds = True
         app = {
             **app,
             "num_clients": population.num_clients,
@@ -154,7 +157,7 @@ class Deployment:
     @property
     def schedule_hash(self) -> str:
         """The hash of the cohorts so far, as a simulation of them reports it."""
-        return sha256(self._cohorts.tobytes()).hexdigest()
+        return sha256(self._pack_cohorts().tobytes()).hexdigest()
 
     def _check_settings(self) -> None:
         file = self.path / SETTINGS_FILE
@@ -192,6 +195,18 @@ class Deployment:
         with _reading(self.path / INITIAL_MODEL_FILE):
             restore(from_safetensors((self.path / INITIAL_MODEL_FILE).read_bytes()))
 
+    def read_saved(self, name: str) -> Any:
+        """Return an array of the saved state, or None if there is none."""
+        if self.is_new:
+            return None
+        with _reading(self._state_file), self._state_file.open("rb") as stream, np.load(stream) as archive:
+            return archive[name]
+
+    def set_population(self, population: Population) -> None:
+        """Follow the clients that have arrived, and the sizes that they have reported."""
+        self.population = population
+        self.last_seen = np.pad(self.last_seen, (0, population.num_clients - len(self.last_seen)))
+
     def load(self, initial: ServerState, roster: Roster, sampler: Sampler, stored: ClientFiles) -> ServerState:
         """Return the state after the last finished round, and fill `roster`, `sampler` and `stored`."""
         if self.is_new:
@@ -206,10 +221,7 @@ class Deployment:
                 self._model.recover_integers(state.params)
             if self.average is not None:
                 self.average[:] = arrays[AVERAGE]
-            roster.restore(json.loads(arrays["#roster"].tobytes()))
-            self._cohorts = arrays["#cohorts"]
-            if sampler.selects:
-                sampler.restore(arrays.get(AVAILABLE, self._cohorts))
+            self._restore_clients(arrays, roster, sampler)
             self.last_seen = arrays["#last_seen"]
             files = {client: self._get_client_file(stored, client) for client in arrays["#stored"].tolist()}
         for client, file in files.items():
@@ -217,20 +229,20 @@ class Deployment:
                 stored.restore(client, _read_arrays(file))
         remove_temporary_files(self.path)
         remove_temporary_files(self._state_file.parent)
-        self._publish(state, roster, stored)
+        self._publish(state, stored)
+        self.publish_schedule(roster)
         return state
 
     def save(self, cohort: Ids, state: ServerState, roster: Roster, sampler: Sampler, stored: ClientFiles) -> None:
         """Finish a round."""
         self.folder.check_lock_held()
         self.last_seen[cohort] = self.rounds + 1
-        cohorts = np.vstack([self._cohorts, pack_cohort_bits(cohort, self.population.num_clients)])
         owners = self._list_owners(stored)
         for client in set(owners) & set(cohort.tolist()):
             write_npz_atomically(self._get_client_file(stored, client), stored.export(client))
         progress = {
-            "#roster": np.frombuffer(json.dumps(roster.to_json()).encode(), np.uint8),
-            "#cohorts": cohorts,
+            **self._pack_clients(cohort, roster, sampler),
+            SIZES: self.population.num_examples,
             "#last_seen": self.last_seen,
             "#stored": np.array(owners, np.int64),
             CURRENT_INTEGERS: np.array(True),
@@ -238,11 +250,45 @@ class Deployment:
         }
         if self.average is not None:
             progress[AVERAGE] = self.average
-        if sampler.selects:
-            progress[AVAILABLE] = np.array(sampler.history)
         write_npz_atomically(self._state_file, {**pack_state(state), **progress})
-        self._cohorts = cohorts
-        self._publish(state, roster, stored)
+        self._keep_cohorts(progress)
+        self._publish(state, stored)
+        self._has_new_rounds = True
+        if self._is_schedule_cheap():
+            self.publish_schedule(roster)
+
+    def _pack_clients(self, cohort: Ids, roster: Roster, sampler: Sampler) -> Arrays:
+        arrays: Arrays = {
+            "#roster": np.frombuffer(json.dumps(roster.to_json()).encode(), np.uint8),
+            "#cohorts": np.vstack([self._cohorts, pack_cohort_bits(cohort, self.population.num_clients)]),
+        }
+        if sampler.selects:
+            arrays[AVAILABLE] = np.array(sampler.history)
+        return arrays
+
+    def _restore_clients(self, arrays: Arrays, roster: Roster, sampler: Sampler) -> None:
+        roster.restore(json.loads(arrays["#roster"].tobytes()))
+        self._keep_cohorts(arrays)
+        if sampler.selects:
+            sampler.restore(arrays.get(AVAILABLE, self._cohorts))
+
+    def _keep_cohorts(self, arrays: Arrays) -> None:
+        self._cohorts = arrays["#cohorts"]
+
+    def _pack_cohorts(self) -> npt.NDArray[np.uint8]:
+        return self._cohorts
+
+    def _is_schedule_cheap(self) -> bool:
+        return True
+
+    def _describe_schedule(self, roster: Roster) -> dict[str, Any]:
+        return {
+            "matrix": self._cohorts,
+            "clients": self.population.num_clients,
+            "hash": self.schedule_hash,
+            "weights": self.population.weights,
+            "identities": [owner or "" for owner in roster.owners],
+        }
 
     def _list_owners(self, stored: ClientFiles) -> list[int]:
         return [client for client in np.flatnonzero(self.last_seen).tolist() if client in stored]
@@ -250,14 +296,20 @@ class Deployment:
     def _get_client_file(self, stored: ClientFiles, client: int) -> Path:
         return self._state_file.with_name(f"{stored.file_prefix}-{client}-{self.last_seen[client]}.npz")
 
-    def _publish(self, state: ServerState, roster: Roster, stored: ClientFiles) -> None:
-        """Bring the other files in line with state.npz."""
+    def _publish(self, state: ServerState, stored: ClientFiles) -> None:
+        """Bring the stored updates and the model in line with state.npz."""
         current = {self._get_client_file(stored, client) for client in self._list_owners(stored)}
         for file in set(self._state_file.parent.glob(f"{stored.file_prefix}-*.npz")) - current:
             file.unlink()
         write_npz_atomically(
             self.path / PARAMS_FILE, self._model.to_arrays(state.params if self.average is None else self.average)
         )
+
+    def publish_schedule(self, roster: Roster) -> None:
+        """Write the finished rounds' cohorts and the scenario that replays them, unless they are up to date."""
+        if not (self._has_new_rounds and self.rounds):
+            return
+        self._has_new_rounds = False
         sections = deepcopy(self.settings["scenario"])
         # A relative path would start at this folder in replay.yaml.
         for key in {
@@ -270,15 +322,7 @@ class Deployment:
         known = self.population.probabilities if self.scenario.strategy.needs_probabilities() else None
         if known is not None and rule.get("probabilities") == "known":
             rule["probabilities"] = known.tolist()
-        schedule = {
-            KEY: SCHEDULE_FORMAT.version,
-            "matrix": self._cohorts,
-            "rounds": self.rounds,
-            "clients": self.population.num_clients,
-            "hash": self.schedule_hash,
-            "weights": self.population.weights,
-            "identities": [owner or "" for owner in roster.owners],
-        }
+        schedule = {KEY: SCHEDULE_FORMAT.version, "rounds": self.rounds, **self._describe_schedule(roster)}
         if isinstance(rule.get("probabilities"), list):
             schedule["probabilities"] = rule["probabilities"]
         write_npz_atomically(self.path / SCHEDULE_FILE, schedule)

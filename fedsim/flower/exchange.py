@@ -9,6 +9,7 @@ from flwr.app import Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from fedsim.flower.mod import build_group_id
+from fedsim.flower.older_messages import pack_for_older_client
 from fedsim.flower.replies import ClientUpdate
 
 
@@ -35,10 +36,17 @@ class Exchange:
     problems: dict[int, str] = field(default_factory=dict)
     updates: dict[int, ClientUpdate] = field(default_factory=dict)
     is_aggregated: bool = False
+    has_older_clients: bool = False
+    """Whether the ClientApp has a `client_fn`."""
+    _packed: tuple[RecordDict, RecordDict] | None = None
 
     def ask(self, node: int, content: RecordDict, unsampled: Sequence[str]) -> Message:
         """Return the message for a node, which need not train if its identity is in `unsampled`."""
         self.problems[node] = "did not answer"
+        if self.has_older_clients:
+            if self._packed is None or self._packed[0] is not content:
+                self._packed = content, pack_for_older_client(content, trains=True)
+            content = self._packed[1]
         group = build_group_id(self.round, unsampled)
         self.sent[node] = Message(content, node, MessageType.TRAIN, ttl=self.ttl, group_id=group)
         return self.sent[node]

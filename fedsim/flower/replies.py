@@ -9,11 +9,14 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from flwr.app import MetricRecord, RecordDict
+from flwr.app import ConfigRecord, MetricRecord, RecordDict
 
 from fedsim.core.contracts import Parameters
+from fedsim.flower.mod import RECORD
 
 NUM_EXAMPLES_KEY = "num-examples"
+CLIENT_ID_KEY = "client-id"
+"""The entry with which a client names itself: a text in a ConfigRecord, or an integer among its metrics."""
 
 
 class InvalidReplyError(ValueError):
@@ -30,9 +33,20 @@ class ClientUpdate:
     integers: Mapping[str, npt.NDArray[Any]]
 
 
+def read_identity(content: RecordDict) -> tuple[str, str] | None:
+    """Return the key and the value by which a reply names its client, through the mod or by itself."""
+    if "identity" in (record := content.config_records.get(RECORD, ConfigRecord())):
+        return str(record.get("key")), str(record["identity"])
+    for entries in (*content.config_records.values(), *content.metric_records.values()):
+        if CLIENT_ID_KEY in entries:
+            return CLIENT_ID_KEY, str(entries[CLIENT_ID_KEY])
+    return None
+
+
 def read_metrics(content: RecordDict) -> dict[str, Any]:
     """Return a reply's metrics, or raise InvalidReplyError if they have no number of examples."""
     metrics = {name: value for record in content.metric_records.values() for name, value in record.items()}
+    metrics.pop(CLIENT_ID_KEY, None)
     count = metrics.get(NUM_EXAMPLES_KEY)
     if not isinstance(count, int | float) or not 0 <= count < 2**63:
         raise InvalidReplyError(f"the reply's metric {NUM_EXAMPLES_KEY!r} must be a number >= 0, got {count!s:.40}")

@@ -17,19 +17,17 @@ from fedsim.core.contracts import Parameters, PeerRule
 from fedsim.core.run_files import SPOOL_FILE
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_age import compute_update_ages, read_max_update_age
-from fedsim.engine.round.metrics import compute_squared_norm, measure_update_variance
-from fedsim.engine.run.flower_app import APP_METRIC_NAMES
-from fedsim.engine.run.run_description import summarize_timing
 from fedsim.flower.deployment import Deployment
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.declarations import record_declarations
 from fedsim.metrics.doubts import PROBE_MEASURES
-from fedsim.metrics.measured.learning import LATEST
+from fedsim.metrics.measured.learning import APP_METRIC_NAMES, LATEST
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.output_paths import resolve_run_database_address
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.sampling_summary import summarize_without_estimate
 from fedsim.metrics.summary_types import Summary, as_summary
+from fedsim.metrics.timing_summary import summarize_timing
 from fedsim.run_folder.formats.event_log import EventLog, hide_log
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.rounds import read_columns, read_round_events
@@ -37,6 +35,7 @@ from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.scenario.plugins import build_run_catalog
 from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import RoundResult
+from fedsim.server.update_variance import compute_squared_norm, measure_update_variance
 from fedsim.store.service_sink import check_service_token
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions

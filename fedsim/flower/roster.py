@@ -13,8 +13,9 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from fedsim.flower.mod import PARTITION_KEY
+from fedsim.flower.replies import CLIENT_ID_KEY
 
-USE_MOD = "add fedsim.flower.identity_mod() to the ClientApp's mods, so that each client keeps its identity"
+USE_MOD = f"put a `{CLIENT_ID_KEY}` into each reply, or add fedsim.flower.identity_mod() to the ClientApp's mods"
 
 
 @dataclass
@@ -100,7 +101,8 @@ class Roster:
         node = self._nodes[id]
         if node.identity == identity:
             return
-        if not self.has_mod:
+        # Only the mod can answer without training.
+        if not self.has_mod and key != CLIENT_ID_KEY:
             self.has_mod = True
             for stranger in filter(self.is_stranger, self._nodes):
                 self._nodes[stranger].place = None
@@ -117,7 +119,8 @@ class Roster:
             if other.place == node.place and other.identity is None:
                 other.place = None
                 other.is_reported = False
-                self._warn(f"node {other_id} loses the place of client {node.place} to node {id}; {USE_MOD}")
+                if other.answered:
+                    self._warn(f"node {other_id} loses the place of client {node.place} to node {id}; {USE_MOD}")
 
     def _find_place_of_identity(self, key: str, identity: str) -> int | None:
         if identity in self.owners:

@@ -22,20 +22,31 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from fedsim.backends.grid import FIRST_NODE_ID, FlowerGridWithFixedNodes
-from fedsim.core import Failure, Population, ScenarioError
+from fedsim.core import Failure, LocalTrainingConfig, Population, ScenarioError
 from fedsim.core.addresses import hide_address_password
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.strategy_traits import read_traits
 from fedsim.flower.deployment import ClientFiles, Deployment, Saving, lock_folder
 from fedsim.flower.exchange import Exchange, compute_ttl
 from fedsim.flower.flat_model import FlatModel
 from fedsim.flower.mod import ANYONE, PARTITION_KEY, RECORD
-from fedsim.flower.replies import NUM_EXAMPLES_KEY, ClientUpdate, InvalidReplyError, average_metrics, read_metrics
+from fedsim.flower.older_api import OlderApi, OlderOptions
+from fedsim.flower.older_messages import MISSING_RECORD, pack_for_older_client, unpack_reply
+from fedsim.flower.replies import (
+    NUM_EXAMPLES_KEY,
+    ClientUpdate,
+    InvalidReplyError,
+    average_metrics,
+    read_identity,
+    read_metrics,
+)
 from fedsim.flower.reporting import Reporter
 from fedsim.flower.roster import USE_MOD, Roster
-from fedsim.flower.sampling import Sampler, count_fraction
+from fedsim.flower.sampling import Sampler
 from fedsim.flower.wrappers import NoiseWrapper, find_callers
 from fedsim.metrics.measured.learning import LATEST
+from fedsim.participation.client_selection import count_fraction
 from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import RoundResult, ServerState
 from fedsim.server.model_average import move_average
@@ -44,6 +55,9 @@ from fedsim.system.terminal import escape_control_characters
 CONNECTION_WAIT_S = 3.0
 """Before its first round, the server stops waiting for more nodes when none has connected for this many seconds."""
 POLL_INTERVAL_S = 0.1
+CLIENT_KEYS = ("lr", "lr_decay", "schedule", "train_config")
+"""The keys under `client` that a server can send."""
+_OR_OLDER = "call it, or give `num_rounds` under Flower's older API, or remove"
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 
@@ -57,6 +71,7 @@ class DeployedStrategy(Strategy):
     _stored: ClientFiles
     _exchange: Exchange
     _cohort: Ids
+    _deployment_type = Deployment
 
     def __init__(
         self,
@@ -73,7 +88,13 @@ class DeployedStrategy(Strategy):
         samples_by_default: bool = False,
         buffers: Sequence[str | int] | None = None,
         average_rounds: int | None = None,
+        client: LocalTrainingConfig | None = None,
+        older: OlderOptions | None = None,
     ) -> None:
+        self._client = client
+        self._older = OlderApi(self, older or OlderOptions())
+        self._has_older_clients = False
+        self._is_in_session = False
         self.rule = rule
         self.population = population
         self._sampler = sampler
@@ -142,7 +163,8 @@ class DeployedStrategy(Strategy):
     def summary(self) -> None:
         """Log the rule and the number of clients."""
         rule = map_addresses(self.rule, hide_address_password)
-        log(INFO, "\t└──> fedsim's %s over %d clients", rule, self.population.num_clients)
+        count = self.population.num_clients
+        log(INFO, "\t└──> fedsim's %s over %s", rule, f"{count} clients" if count else "an open fleet")
 
     def start(
         self,
@@ -157,25 +179,25 @@ class DeployedStrategy(Strategy):
         """Train up to round `num_rounds`, as Flower's `start` does, but continue a saved deployment."""
         train_config = ConfigRecord() if train_config is None else train_config
         evaluate_config = ConfigRecord() if evaluate_config is None else evaluate_config
+        if self._older.options != OlderOptions(self._older.options.num_rounds):
+            raise ScenarioError("the strategy has arguments of Flower's older API; give their like to `start` instead")
 
         def end_round(round: int, arrays: ArrayRecord) -> MetricRecord | None:
-            metrics = None if evaluate_fn is None else self._evaluate_on_server(evaluate_fn, round, arrays)
-            if self._saving is not None:
-                self._save_round(round, metrics)
+            metrics = None if evaluate_fn is None else self.evaluate_on_server(evaluate_fn, round, arrays)
+            self.save_round(round, metrics)
             return metrics
 
         def send(messages: Iterable[Message]) -> Iterable[Message]:
             return grid.send_and_receive(messages, timeout=timeout)
 
-        self._last_round = num_rounds
-        initial_arrays = self._reset(initial_arrays)
-        with self._sending(send, timeout), self._open_folder(num_rounds, train_config) as finished:
+        session = self.open_session(initial_arrays, num_rounds, train_config)
+        with self._sending(send, timeout), session as (initial_arrays, finished):
             if not finished:
                 evaluate = None if evaluate_fn is None and self._saving is None else end_round
                 return super().start(grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, evaluate)
             # Flower's loop always begins at round 1.
             log(INFO, "Continuing after round %d with the saved model", finished)
-            result = Result(arrays=self._pass_model_on(finished))
+            result = Result(arrays=self.pass_model_on(finished))
             for round in range(finished + 1, num_rounds + 1):
                 log(INFO, "[ROUND %s/%s]", round, num_rounds)
                 messages = self.configure_train(round, result.arrays, train_config, grid)
@@ -187,11 +209,26 @@ class DeployedStrategy(Strategy):
                 _keep_metrics(result.evaluate_metrics_serverapp, round, end_round(round, result.arrays))
             return result
 
-    def _pass_model_on(self, round: int) -> ArrayRecord:
+    @contextmanager
+    def open_session(
+        self, arrays: ArrayRecord, num_rounds: int, config: ConfigRecord
+    ) -> Iterator[tuple[ArrayRecord, int]]:
+        """Prepare a loop of known length. Yield the model of round 0, and the number of rounds that are saved."""
+        self._last_round = num_rounds
+        arrays = self._reset(arrays)
+        self._is_in_session = True
+        try:
+            with self._open_folder(num_rounds, config) as finished:
+                yield arrays, finished
+        finally:
+            self._is_in_session = False
+
+    def pass_model_on(self, round: int) -> ArrayRecord:
         """Flower's loop trains the next round from this model, or returns it after the last round."""
         return self._model.to_record(self._result if round == self._last_round else self._state.params)
 
-    def _evaluate_on_server(self, evaluate_fn: EvaluateFn, round: int, arrays: ArrayRecord) -> MetricRecord | None:
+    def evaluate_on_server(self, evaluate_fn: EvaluateFn, round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        """Score the model, or both the latest and the average one."""
         if self._average is None:
             return evaluate_fn(round, arrays)
         # The average comes last, so that it remains if the function saves the model.
@@ -219,12 +256,16 @@ class DeployedStrategy(Strategy):
         app: dict[str, Any] = {"identities": self._identities, "train_config": train_config}
         if self._buffers:
             app["buffers"] = self._model.layout.buffers.names
+        if self._client is not None:
+            sent = serialize_config_value(self._client)
+            app["client"] = {key: sent[key] for key in CLIENT_KEYS}
         if self._sampler.fraction < 1:
             app["fraction_train"] = self._sampler.fraction
         with ExitStack() as stack:
             folder = lock_folder(self._saving.out)
             stack.callback(folder.release)
-            deployment = Deployment(folder, self._saving.scenario, self.population, self._model, app, self._average)
+            scenario = self._saving.scenario
+            deployment = self._deployment_type(folder, scenario, self.population, self._model, app, self._average)
             self._prepare_folder(deployment)
             self.state = deployment.load(self._state, self._roster, self._sampler, self._stored)
             if num_rounds < deployment.rounds:
@@ -234,12 +275,15 @@ class DeployedStrategy(Strategy):
             self._reporter = reporter = Reporter(deployment, num_rounds)
             stack.callback(setattr, self, "_reporter", None)
             stack.push(lambda kind, error, trace: reporter.close(self._result, error))
+            stack.callback(deployment.publish_schedule, self._roster)
             if reporter.lost_rows:
                 self._warn(f"rounds.csv lacks {len(reporter.lost_rows)} finished rounds; their rows stay empty")
             yield deployment.rounds
 
-    def _save_round(self, round: int, metrics: MetricRecord | None) -> None:
-        assert self._reporter is not None
+    def save_round(self, round: int, metrics: MetricRecord | None) -> None:
+        """Finish a round in the folder, if there is one."""
+        if self._reporter is None:
+            return
         self._reporter.add_app_metrics("server", metrics)
         self._reporter.end_round(round, self._outcome)
         if round:
@@ -262,13 +306,13 @@ class DeployedStrategy(Strategy):
     ) -> Iterable[Message]:
         """Build the messages of Flower's FedAvg for the sampled clients that are connected."""
         if self._saving is not None and self._reporter is None:
-            raise ScenarioError("out: only the strategy's own `start` saves the rounds; call it, or remove `out`")
+            raise ScenarioError(f"out: only the strategy's own `start` saves the rounds; {_OR_OLDER} `out`")
         # Another loop would return the latest model, and a privacy wrapper's noise would be missing from the average.
-        if self._average_rounds is not None and self._send is None:
-            text = "only the strategy's own `start` returns the average; call it, or remove `average_rounds`"
+        if self._average_rounds is not None and not self._is_in_session:
+            text = f"only the strategy's own `start` returns the average; {_OR_OLDER} `average_rounds`"
             raise ScenarioError(f"average_rounds: {text}")
         # Our own `start` has set up the model, which its folder saves.
-        if self.state is None or (server_round == 1 and self._send is None):
+        if self.state is None or (server_round == 1 and not self._is_in_session):
             self._reset(arrays)
         else:
             self._check_last_round_was_aggregated()
@@ -276,18 +320,25 @@ class DeployedStrategy(Strategy):
         callers = find_callers()
         self._set_noise(callers.noise, server_round)
         nodes = self._wait_for_nodes(grid)
-        self._roster.connect(nodes)
-        if isinstance(grid, FlowerGridWithFixedNodes):
-            names = dict(enumerate(self._identities or ()))
-            for index in (node - FIRST_NODE_ID for node in nodes):
-                self._roster.identify(index + FIRST_NODE_ID, PARTITION_KEY, names.get(index, str(index)))
-        elif not nodes:
+        if not nodes and not isinstance(grid, FlowerGridWithFixedNodes):
             self._warn(f"no node is connected in round {server_round}; to wait instead, pass min_available_nodes=1")
-        self._roster.place_anonymous_nodes()
         config["server-round"] = server_round
+        if self._client is not None:
+            rate = float(self._client.get_lr(server_round))
+            config = ConfigRecord({**config, "lr": rate, **self._client.train_config})
         content = RecordDict({"arrays": arrays, "config": config})
         self._ttl = compute_ttl(self._timeout or callers.timeout)
         self._exchange = Exchange(server_round, grid, content, self._ttl, self._used_groups)
+        self._exchange.has_older_clients = self._has_older_clients
+        return self._invite(nodes)
+
+    def _invite(self, nodes: Collection[int]) -> list[Message]:
+        self._roster.connect(nodes)
+        if isinstance(self._exchange.grid, FlowerGridWithFixedNodes):
+            names = dict(enumerate(self._identities or ()))
+            for index in (node - FIRST_NODE_ID for node in nodes):
+                self._roster.identify(index + FIRST_NODE_ID, PARTITION_KEY, names.get(index, str(index)))
+        self._roster.place_anonymous_nodes()
         self._sample()
         return self._ask_remaining_nodes()
 
@@ -298,7 +349,8 @@ class DeployedStrategy(Strategy):
         """
         exchange = self._exchange
         has_new_nodes = not self._told_unsampled.issuperset(self._roster.list_strangers())
-        exchange.is_settled = not (self._sampler.selects and has_new_nodes and self._send is not None)
+        can_ask = has_new_nodes and self._send is not None
+        exchange.is_settled = not (can_ask and self._sampler.leaves_out_clients(exchange.round))
         exchange.sampled = set()
         if exchange.is_settled or not self._roster.has_mod:
             exchange.sampled.update(self._sampler.choose(exchange.round, self._roster.list_connected()).tolist())
@@ -346,33 +398,53 @@ class DeployedStrategy(Strategy):
                 unsampled = []
                 if is_new:
                     unsampled = self._roster.list_unsampled(clients) if exchange.is_settled else [ANYONE]
+                # A node that only says who it is needs no model.
+                if unsampled == [ANYONE] and self._roster.has_mod:
+                    content = RecordDict({"arrays": ArrayRecord(), "config": exchange.content["config"]})
                 messages.append(exchange.ask(node, content, unsampled))
         return messages
 
     def _receive(self, replies: Iterable[Message]) -> None:
         exchange = self._exchange
         # Sorted, so that the places of new names do not depend on who is faster.
-        for reply in sorted(replies, key=lambda reply: str(_read_mod_record(reply).get("identity"))):
+        for reply in sorted(replies, key=lambda reply: str(reply.has_content() and read_identity(reply.content))):
             node = reply.metadata.src_node_id
             if not exchange.is_awaited(reply):
                 continue
             if reply.has_error():
                 exchange.problems[node] = str(reply.error.reason)[-2000:]
                 continue
-            record = _read_mod_record(reply)
-            if "identity" in record and not isinstance(exchange.grid, FlowerGridWithFixedNodes):
-                self._roster.identify(node, str(record.get("key")), str(record["identity"]))
-            self._roster.record_answer(node)
             try:
-                if not record.get("skipped"):
-                    exchange.updates[node] = self._read_update(node, reply.content)
+                content = unpack_reply(reply.content, self._model.dtypes)
+                self._note_answer(node, read_identity(reply.content) or read_identity(content))
+                if not reply.content.config_records.get(RECORD, ConfigRecord()).get("skipped"):
+                    exchange.updates[node] = self._read_update(node, content)
                 del exchange.problems[node]
             except InvalidReplyError as error:
                 exchange.problems[node] = str(error)
         self._roster.place_anonymous_nodes()
 
+    def _note_answer(self, node: int, identity: tuple[str, str] | None) -> None:
+        if identity is not None and not isinstance(self._exchange.grid, FlowerGridWithFixedNodes):
+            self._roster.identify(node, *identity)
+        self._roster.record_answer(node)
+
+    def _repeat_for_older_clients(self) -> None:
+        """Only its error shows that a ClientApp has a `client_fn`."""
+        exchange = self._exchange
+        older = [node for node, problem in exchange.problems.items() if MISSING_RECORD in problem]
+        if self._has_older_clients or not older:
+            return
+        self._has_older_clients = exchange.has_older_clients = True
+        if self._send is not None:
+            for node in older:
+                del exchange.problems[node]
+                self._told_unsampled.discard(node)
+            self._receive(self._send(self._ask_remaining_nodes()))
+
     def _collect(self, replies: Iterable[Message]) -> None:
         self._receive(replies)
+        self._repeat_for_older_clients()
         # The first identities show that the sampled clients are on other nodes than assumed. A strategy that wraps
         # this one must see every reply, so only our own `start` asks those nodes now.
         requests = self._max_further_requests
@@ -395,11 +467,8 @@ class DeployedStrategy(Strategy):
             self._set_noise(find_callers().noise, server_round)
         self._collect(replies)
         exchange.is_aggregated = True
-        self._sampler.end_round()
         exchange.close()
-        senders = self._roster.end_round({*exchange.problems, *exchange.updates}, exchange.updates)
-        updates = {client: exchange.updates[node] for client, node in senders.items() if client in exchange.sampled}
-        failures = self._report_failures(updates)
+        updates, failures = self._match_clients()
         self._check_settings(updates)
         self._cohort = np.array(list(updates), np.int64)
         outcome = self._aggregate(server_round, updates)
@@ -414,9 +483,17 @@ class DeployedStrategy(Strategy):
             self._report_no_training(next(iter(exchange.problems.values()), "no sampled client is connected"))
         metrics = average_metrics(update.metrics for update in updates.values()) if updates else None
         if self._reporter is not None:
-            self._outcome = replace(outcome, failures=failures)
+            self._outcome = replace(outcome, failures=tuple(failures))
             self._reporter.add_app_metrics("client", metrics)
-        return self._pass_model_on(server_round), metrics
+        return self.pass_model_on(server_round), metrics
+
+    def _match_clients(self) -> tuple[Mapping[int, ClientUpdate], Iterable[Failure]]:
+        """Return the round's updates by ascending client, and its failures."""
+        exchange = self._exchange
+        self._sampler.end_round()
+        senders = self._roster.end_round({*exchange.problems, *exchange.updates}, exchange.updates)
+        updates = {client: exchange.updates[node] for client, node in senders.items() if client in exchange.sampled}
+        return updates, self._report_failures(updates)
 
     def _report_no_training(self, cause: str) -> None:
         if not self._has_trained:
@@ -472,7 +549,30 @@ class DeployedStrategy(Strategy):
         if self._reporter is not None:
             self._reporter.notice(text, kind, client)
 
-    def configure_evaluate(
+    def initialize_parameters(self, client_manager: Any) -> Any:
+        return self._older.options.initial_parameters
+
+    def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
+        return self._older.configure_fit(server_round, parameters, client_manager)
+
+    def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
+        return self._older.aggregate_fit(server_round, results)
+
+    def evaluate(self, server_round: int, parameters: Any) -> Any:
+        return self._older.evaluate(server_round, parameters)
+
+    # Flower's two APIs give the next two methods the same names, but other numbers of arguments.
+    def configure_evaluate(self, server_round: int, *arguments: Any, **named: Any) -> Any:
+        if len(arguments) + len(named) == 2:
+            return self._older.configure_evaluate(server_round, *arguments, **named)
+        return self.invite_to_evaluate(server_round, *arguments, **named)
+
+    def aggregate_evaluate(self, server_round: int, *arguments: Any, **named: Any) -> Any:
+        if len(arguments) + len(named) == 2:
+            return self._older.aggregate_evaluate(server_round, *arguments, **named)
+        return self.average_evaluations(*arguments, **named)
+
+    def invite_to_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Sample nodes for evaluation as Flower's FedAvg does, but without waiting for any."""
@@ -485,26 +585,24 @@ class DeployedStrategy(Strategy):
             arrays = self._model.to_record(self._average)
         config["server-round"] = server_round
         content = RecordDict({"arrays": arrays, "config": config})
+        if self._has_older_clients:
+            content = pack_for_older_client(content, trains=False)
         return [Message(content, node, MessageType.EVALUATE, ttl=self._ttl) for node in random.sample(nodes, count)]
 
-    def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
+    def average_evaluations(self, replies: Iterable[Message]) -> MetricRecord | None:
         """Average the metrics of the valid replies."""
         valid = []
         for reply in replies:
             try:
                 if reply.has_error():
                     raise InvalidReplyError(reply.error.reason)
-                valid.append(read_metrics(reply.content))
+                valid.append(read_metrics(unpack_reply(reply.content, ())))
             except InvalidReplyError as error:
                 log(INFO, "an evaluation is skipped: %s", escape_control_characters(str(error)))
         metrics = average_metrics(valid) if valid else None
         if self._reporter is not None:
             self._reporter.add_app_metrics("evaluate", metrics)
         return metrics
-
-
-def _read_mod_record(reply: Message) -> Mapping[str, Any]:
-    return {} if reply.has_error() else reply.content.config_records.get(RECORD, {})
 
 
 def _keep_metrics(history: dict[int, MetricRecord], round: int, metrics: MetricRecord | None) -> None:

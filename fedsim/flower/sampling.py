@@ -10,16 +10,11 @@ import numpy.typing as npt
 
 from fedsim.core import EnvironmentInfo
 from fedsim.core.contracts import Ids, Vector
-from fedsim.participation.client_selection import sample_clients
+from fedsim.participation.client_selection import count_fraction, sample_clients
 from fedsim.participation.config import Participation
 from fedsim.participation.selection_round import Feedback, SelectionRound
-from fedsim.participation.selector import Selector, run_observe, run_select
+from fedsim.participation.selector import Selection, Selector, run_observe, run_select
 from fedsim.participation.simulator import pack_cohort_bits
-
-
-def count_fraction(fraction: float, total: int) -> int:
-    """Round down as Flower does, but to no less than one."""
-    return max(1, int(total * fraction))
 
 
 class Sampler:
@@ -36,7 +31,8 @@ class Sampler:
         self.selects = participation.select is not None or fraction < 1
         self.probabilities: Vector | None = participation.process(world).probabilities
         if self.probabilities is not None and fraction < 1:
-            self.probabilities = self.probabilities * count_fraction(fraction, world.num_clients) / world.num_clients
+            count = world.num_clients
+            self.probabilities = self.probabilities * min(count, count_fraction(fraction, count)) / count
         self.has_drawn_absent_client = False
         self._process = replace(participation, select=None).process(world)
         self._selection = participation.select
@@ -61,8 +57,18 @@ class Sampler:
         self.has_drawn_absent_client = len(available) < len(drawn)
         return self._select(round, available)
 
+    def leaves_out_clients(self, round: int) -> bool:
+        """Return whether a connected client may not train in this round."""
+        return self.selects or len(self._process.cohort(round)) < self._world.num_clients
+
+    def count_places(self, available: int) -> int:
+        """Return how many clients train at most, if this many are available."""
+        if isinstance(self._selection, Selection):
+            return self._selection.count_places(available)
+        return count_fraction(self.fraction, available)
+
     def _select(self, round: int, available: Ids) -> Ids:
-        size = count_fraction(self.fraction, len(available)) if self._selection is None else self._selection.size
+        size = self.count_places(len(available))
         self._round = SelectionRound(round, available, size, self._world.seed)
         if isinstance(self._selection, Selector):
             self._chosen, _ = run_select(self._selection, self._state, self._round)

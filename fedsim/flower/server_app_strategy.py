@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from math import ceil
 from typing import Any
 
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from fedsim.core import Cohort, Population, Rule
-from fedsim.core.contracts import Parameters
+from fedsim.core import Cohort, Population, Rule, ScenarioError
+from fedsim.core.contracts import Ids, Parameters, compute_objective_weights
 from fedsim.core.update_age import read_max_update_age
-from fedsim.flower.deployment import Deployment
-from fedsim.flower.replies import ClientUpdate
+from fedsim.flower.deployment import SIZES, Deployment
+from fedsim.flower.replies import NUM_EXAMPLES_KEY, ClientUpdate
 from fedsim.flower.rounds import DeployedStrategy
 from fedsim.flower.sampling import Sampler
 from fedsim.flower.updates import StoredUpdates
@@ -31,8 +32,16 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
     _stored: StoredUpdates
 
     def __init__(
-        self, rule: Rule, population: Population, sampler: Sampler, evaluation: FedAvg, **options: Any
+        self,
+        rule: Rule,
+        population: Population,
+        sampler: Sampler,
+        evaluation: FedAvg,
+        *,
+        learns_sizes: bool = False,
+        **options: Any,
     ) -> None:
+        self._learns_sizes = learns_sizes
         DeployedStrategy.__init__(self, rule, population, sampler, evaluation, **options)
         is_saved = self._saving is not None
         RuleStrategy.__init__(self, rule, population, lambda round: self._cohort, 1, measures_variance=is_saved)
@@ -54,6 +63,25 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
     def _prepare_folder(self, deployment: Deployment) -> None:
         if deployment.is_new:
             deployment.begin(self._model.to_arrays(self._state.params))
+        elif self._learns_sizes:
+            self._set_sizes(deployment.read_saved(SIZES))
+            deployment.set_population(self.population)
+
+    def _set_sizes(self, sizes: Ids) -> None:
+        weights = compute_objective_weights(self.rule.weights, sizes)
+        self.population = replace(self.population, num_examples=sizes, weights=weights)
+        self.client_ids = np.arange(len(sizes))
+        if self.state is not None:
+            self.state = replace(self.state, rule=self.rule.admit(self.state.rule, self.population))
+        if self._reporter is not None:
+            self._reporter.deployment.set_population(self.population)
+
+    def _learn_sizes(self, updates: Mapping[int, ClientUpdate]) -> None:
+        known = self.population.num_examples
+        sizes = np.pad(known, (0, max(0, max(updates) + 1 - len(known))))
+        # The bound keeps their sum from overflowing.
+        sizes[list(updates)] = [min(ceil(update.metrics[NUM_EXAMPLES_KEY]), 1 << 40) for update in updates.values()]
+        self._set_sizes(sizes)
 
     def _start_from(self, params: Parameters) -> None:
         """Set the state before round 1. The rule starts from float32, but the model keeps its precision."""
@@ -75,6 +103,8 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
         return self._model.read_update(content, self._state.params, self._stored.allocate())
 
     def _aggregate(self, round: int, updates: Mapping[int, ClientUpdate]) -> RoundResult | None:
+        if self._learns_sizes and updates:
+            self._learn_sizes(updates)
         if excess := self._explain_missing_noise(round):
             self._warn(f"round {round} is dropped, because {excess}")
             self._report_no_training(excess)
@@ -91,6 +121,8 @@ class ServerAppStrategy(DeployedStrategy, RuleStrategy):
         return self.num_buffer_values > 0
 
     def _check_noise(self, noise: NoiseWrapper, round: int) -> None:
+        if self._learns_sizes:
+            raise ScenarioError(f"num_examples: is needed to check the noise of {noise.name}; list the clients' sizes")
         noise.check_rule(self.rule, self._state.rule, self.population, round, self._has_buffers)
 
     def _explain_missing_noise(self, round: int) -> str | None:

@@ -23,13 +23,16 @@ import numpy as np
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from fedsim.core import EnvironmentInfo, Population, Rule, ScenarioError
+from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Population, Rule, ScenarioError
 from fedsim.core.client_names import ClientNames
+from fedsim.core.contracts import compute_objective_weights
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.client_naming import naming_clients
-from fedsim.engine.experiment import compute_objective_weights
 from fedsim.flower.deployment import Saving
 from fedsim.flower.gossip import ServerAppGossip
+from fedsim.flower.older_api import OlderOptions
+from fedsim.flower.open_fleet import OpenFleetStrategy
+from fedsim.flower.rounds import CLIENT_KEYS
 from fedsim.flower.sampling import Sampler
 from fedsim.flower.server_app_strategy import ServerAppStrategy as ServerAppStrategy
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
@@ -44,7 +47,7 @@ from fedsim.strategies.gossip import Gossip
 def strategy(
     name: str | Rule | Gossip,
     *,
-    num_clients: int,
+    num_clients: int | None = None,
     probabilities: float | Sequence[float] | str | None = None,
     participation: Mapping[str, Any] | None = None,
     seed: int = 0,
@@ -59,27 +62,35 @@ def strategy(
     average_rounds: int | None = None,
     fraction_train: float | None = None,
     round_s: float | None = None,
+    client: Mapping[str, Any] | None = None,
+    num_rounds: int | None = None,
+    initial_parameters: Any = None,
+    evaluate_fn: Callable[..., Any] | None = None,
+    on_fit_config_fn: Callable[[int], dict[str, Any]] | None = None,
+    on_evaluate_config_fn: Callable[[int], dict[str, Any]] | None = None,
     **options: Any,
 ) -> ServerAppStrategy | ServerAppGossip:
-    """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules, or gossip.
+    """Return a strategy for either of Flower's APIs that runs one of fedsim's aggregation rules, or gossip.
 
     Each round's participants are drawn from the participation process, as in a fedsim run with the same seed.
     Its `select` then chooses among the drawn clients that are connected. A sampled client is absent if it is not
     connected, or does not deliver a valid reply in time.
 
-    Each Flower node is one client. With `identity_mod` or under `fedsim flower-app`, a client's number is its
-    `partition-id`. Otherwise new nodes are numbered in ascending order of their node IDs, which are random.
+    Each Flower node is one client. It can name itself with the entry `client-id` in its reply, or with `identity_mod`.
+    With `num_clients`, a name from 0 to N - 1 is the client's number, and anonymous nodes are numbered in ascending
+    order of their node IDs, which are random.
 
     Parameters
     ----------
     name : the name of a built-in rule, a plugin reference (`./rule.py:Name`), or a `Rule` object.
-    num_clients : the total number of clients N, connected or not.
+    num_clients : the total number of clients N, connected or not. Without it, the fleet is open, and N counts the
+        clients seen so far. FedAvg, FedAU and `fedstale_recent` allow that.
     probabilities : the participation probabilities p_i, as one number or N numbers, or `estimated`. Numbers are used
         both to sample the participants and by the rule. If `participation` is given, only the rule uses them.
     participation : a participation process as in a scenario, such as {"kind": "markov", "probabilities": 0.5,
         "activation": 0.2}. The default is `bernoulli` if `probabilities` are numbers, and otherwise full participation.
     seed : the seed for client sampling and for the rule's random draws.
-    num_examples : each client's number of examples. Required with `weights="examples"`.
+    num_examples : each client's number of examples, if `weights="examples"` needs it before the client has replied.
     fraction_evaluate : the fraction of connected nodes to evaluate on, as in Flower's FedAvg.
     out : a folder for the state, metrics and participants of each round. `start` continues the deployment in it.
     metrics : a scenario's `metrics` section, such as {"service": "http://lab:8080"}. It requires `out`.
@@ -89,8 +100,12 @@ def strategy(
     initial_models : for gossip, maps a client's number to its first model. By default, all start from `initial_arrays`.
     average_rounds : as `server.average_rounds` in a scenario. `start` then evaluates and returns the average model. It
         also calls `evaluate_fn` with the latest model, and reports those metrics with the prefix `latest_`.
-    fraction_train : train this fraction of the connected clients, rounded down but at least one, instead of `select`.
+    fraction_train : train this fraction of the connected clients, rounded down but at least two, instead of `select`.
     round_s : start a round every this many seconds, or as soon as the one before has ended if that takes longer.
+    client : the keys `lr`, `lr_decay`, `schedule` and `train_config` of a scenario's `client` section. Each training
+        message then has the round's rate as `lr` in its config.
+    num_rounds : under the older API, that of the `ServerConfig`. Only `out` and `average_rounds` need it.
+    initial_parameters, evaluate_fn, on_fit_config_fn, on_evaluate_config_fn : as in the older API's FedAvg.
     options : the rule's options. If `name` is a `Rule` object, they override its fields.
 
     Returns
@@ -110,6 +125,11 @@ def strategy(
         strategy = fedsim.flower.strategy("fedstale", beta=0.5, probabilities=0.5, num_clients=10, seed=1)
         result = strategy.start(grid=grid, initial_arrays=ArrayRecord(model.state_dict()), num_rounds=20)
     """
+    is_open = num_clients is None
+    if num_clients is None:
+        listed = None if isinstance(probabilities, str) else probabilities
+        lists = {"probabilities": listed, "num_examples": num_examples, "identities": identities}
+        num_clients = _count_placeholders(lists, participation or {}, min_available_nodes)
     is_numeric = isinstance(probabilities, float | int) or not (probabilities is None or isinstance(probabilities, str))
     given = np.asarray(probabilities, float).tolist() if is_numeric else probabilities
     samples_by_default = participation is None and is_numeric
@@ -131,6 +151,8 @@ def strategy(
         "average_rounds": average_rounds,
         "fraction_train": fraction_train,
         "round_s": round_s,
+        "client": client,
+        "num_rounds": num_rounds,
     }
     own = {key: value for key, value in own.items() if value is not None}
     for key in list(own):
@@ -142,6 +164,9 @@ def strategy(
     is_gossip = getattr(name, "name", name) == "gossip"
     names = ClientNames.create(_read_identities(identities, num_clients) if is_gossip else None)
     fraction = own.pop("fraction_train", 1.0)
+    older = OlderOptions(
+        own.pop("num_rounds", None), initial_parameters, evaluate_fn, on_fit_config_fn, on_evaluate_config_fn
+    )
     with naming_clients(names), _naming_arguments():
         scenario = _build_minimal_scenario(name, num_clients, participation, seed, options)
         if problem := explain_undeployable(scenario.strategy):
@@ -152,7 +177,13 @@ def strategy(
             raise ScenarioError("initial_models: only gossip has a model for each client; remove this argument")
         settings = _read_deployment_options(scenario, num_clients, **own)
     rule = scenario.strategy
-    if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
+    admits_clients = isinstance(rule, Rule) and rule.admits_clients
+    if is_open and not admits_clients:
+        raise ScenarioError(f"num_clients: is missing, and {read_traits(rule).name} needs to know all clients; give it")
+    # A rule that divides by the weight of all clients needs the size of those that it has not seen.
+    can_learn_sizes = admits_clients and getattr(rule, "normalise", "participants") == "participants"
+    learns_sizes = is_open or (rule.weights == "examples" and num_examples is None and can_learn_sizes)
+    if rule.weights == "examples" and not learns_sizes and (num_examples is None or len(num_examples) != num_clients):
         raise ScenarioError("strategy.weights: 'examples' requires num_examples, with one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
     reject_adaptive_selector(scenario.participation)
@@ -171,14 +202,31 @@ def strategy(
     evaluation = FedAvg(1.0, fraction_evaluate, 1, 1, 1)
     settings["checks_examples"] = num_examples is not None and len(examples) == num_clients
     settings["samples_by_default"] = samples_by_default and bool(np.any(np.asarray(given) != 1))
+    settings["older"] = older
     if not isinstance(rule, Gossip):
         assert isinstance(rule, Rule)
-        return ServerAppStrategy(rule, population, sampler, evaluation, **settings)
+        if is_open:
+            nobody = Population(examples[:0], weights[:0], seed=seed)
+            return OpenFleetStrategy(rule, nobody, sampler, evaluation, learns_sizes=True, **settings)
+        return ServerAppStrategy(rule, population, sampler, evaluation, learns_sizes=learns_sizes, **settings)
     # With a hash, the graph is cached and its file is not read in every round.
     world = replace(world, input_hash=scenario_hash(scenario))
     return ServerAppGossip(
         rule, population, sampler, evaluation, world=world, initial_models=initial_models, **settings
     )
+
+
+def _count_placeholders(lists: Mapping[str, Any], participation: Mapping[str, Any], waits_for: int | None) -> int:
+    """Return a number of clients with which the arguments of an open fleet can be checked."""
+    select = participation.get("select") or {}
+    others = {key: value for key, value in participation.items() if key != "select"}
+    is_uniform = isinstance(select, Mapping) and select.get("how", "uniform") == "uniform"
+    needs = [name for name, value in lists.items() if value is not None]
+    if others not in ({}, {"kind": "full"}) or not is_uniform:
+        needs.append("participation")
+    if needs:
+        raise ScenarioError(f"num_clients: is missing, and `{needs[0]}` needs to know all clients; give it")
+    return max(count for count in (1, select.get("size"), waits_for) if isinstance(count, int))
 
 
 @contextmanager
@@ -233,7 +281,9 @@ def _read_deployment_options(
     buffers: Sequence[str | int] | None = None,
     average_rounds: int | None = None,
     round_s: float = 0.0,
+    client: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
+    work = None if client is None else _read_client(scenario, client)
     if not isinstance(round_s, int | float) or not 0 <= round_s < inf:
         raise ScenarioError(f"round_s: must be a number of seconds, got {round_s!r}")
     names = _read_identities(identities, num_clients)
@@ -256,8 +306,21 @@ def _read_deployment_options(
         "min_available_nodes": min_available_nodes,
         "round_s": round_s,
         "buffers": buffers,
+        "client": work,
         "average_rounds": None if isinstance(scenario.strategy, Gossip) else scenario.server.average_rounds,
     }
+
+
+def _read_client(scenario: Scenario, client: Mapping[str, Any]) -> LocalTrainingConfig:
+    if unknown := sorted(client.keys() - {*CLIENT_KEYS}):
+        raise ScenarioError(f"client.{unknown[0]}: the ClientApp decides this; remove it, or send it in `train_config`")
+    if "lr" not in client:
+        raise ScenarioError("client.lr: is missing; give the clients' learning rate")
+    rates = {key: value for key, value in client.items() if key != "train_config"}
+    work = override(scenario, [("client", rates)]).client
+    if work.has_per_step_lr:
+        raise ScenarioError("client.schedule.by: the server sends one rate for each round; set it to round")
+    return replace(work, train_config=dict(client.get("train_config") or {}))
 
 
 def _build_minimal_scenario(

@@ -16,6 +16,7 @@ from scipy import stats
 from fedsim.core import ParticipationProcess
 from fedsim.core.attackers import Attackers
 from fedsim.core.contracts import Ids, Vector
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.uniform import Uniform
@@ -80,7 +81,7 @@ def _get_uniform_size(config: Participation, num_clients: int) -> int | None:
         size = num_clients
     if size is None or config.select is None:
         return size
-    return min(size, config.select.size) if getattr(config.select, "how", None) == "uniform" else None
+    return min(size, config.select.count_places(size)) if isinstance(config.select, ClientSelection) else None
 
 
 def _add_coins(probabilities: Vector) -> tuple[Ids, Vector]:

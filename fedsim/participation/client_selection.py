@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Literal
+from typing import Annotated, Literal
 
 import numpy as np
+from annotated_types import Ge, Gt, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_rng_key, draw_uniforms
 from fedsim.participation import periodicity
@@ -21,7 +24,7 @@ from fedsim.participation.selector import Selection
 
 @dataclass(frozen=True, kw_only=True)
 class ClientSelection(Selection):
-    """Client sampling: in each round, the server picks a fixed number of the available clients.
+    """Client sampling: in each round, the server picks a fixed number or share of the available clients.
 
     Combined with `cyclic` availability, this is the cyclic client participation of Cho et al., "On the convergence of
     federated averaging with cyclic client participation", ICML 2023.
@@ -31,14 +34,33 @@ class ClientSelection(Selection):
     """
 
     privacy_kinds = ("dp_sgd", "local", "central")
+    size: Annotated[int, Ge(1)] | None = None
+    """The number of clients to select in each round. If fewer are available, all of them take part."""
+    fraction: Annotated[float, Gt(0), Le(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The share of the available clients to select, instead of `size`. As in Flower's FedAvg, it is rounded down, but
+    to no fewer than two."""
     how: Literal["uniform"] = "uniform"
     """The sampling method. With `uniform`, every subset of the available clients is equally likely."""
+
+    def find_problems(self) -> Iterator[tuple[str, str]]:
+        if self.size is None and self.fraction is None:
+            yield "size", "is missing; give a number of clients, or their share as `fraction`"
+        if self.size is not None and self.fraction is not None:
+            yield "fraction", "`size` also says how many clients train; remove one of them"
+
+    def count_places(self, available: int) -> int:
+        return self.size or count_fraction(self.fraction or 1.0, available)
 
     def wrap_participation_process(
         self, process: ParticipationProcess, world: EnvironmentInfo
     ) -> ClientSamplingProcess:
-        """Wrap a participation process so that the server samples `size` of its available clients in each round."""
-        return ClientSamplingProcess(world.seed, process, self.size)
+        """Wrap a participation process so that the server samples among its available clients in each round."""
+        return ClientSamplingProcess(world.seed, process, self)
+
+
+def count_fraction(fraction: float, available: int) -> int:
+    """Return the number of clients that Flower's FedAvg wants."""
+    return max(2, int(available * fraction))
 
 
 def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: int) -> Ids:
@@ -54,14 +76,14 @@ def sample_clients(available: Ids, size: int, seed: int, purpose: str, round: in
 
 @dataclass(frozen=True, eq=False)
 class ClientSamplingProcess:
-    """Samples `size` clients per round uniformly from those that another participation process makes available.
+    """Samples clients in each round uniformly from those that another participation process makes available.
 
     With the same seed, a larger `size` selects the same clients plus some more.
     """
 
     seed: int
     inner: ParticipationProcess
-    size: int
+    selection: ClientSelection
 
     @property
     def num_clients(self) -> int:
@@ -78,20 +100,27 @@ class ClientSamplingProcess:
             return None
         p = design.probabilities
         available = count if design.common_stratum is None else design.common_stratum.size
+        size = self.selection.count_places(available)
         if (p == available / count).all():
-            uniform = SamplingDesign.uniform(min(self.size, available), count)
+            uniform = SamplingDesign.uniform(min(size, available), count)
             return uniform if self.probabilities is None else replace(uniform, probabilities=self.probabilities)
+        # A share of a random number of clients is no limit.
+        if self.selection.size is None:
+            return None
         # The estimate takes the rates from the earlier rounds, which overstates those of clients that stay for a while.
         # It also approximates the chances of pairs. Both errors are small if few of the available clients are sampled.
-        share = self.size / max(self.size, float(p.sum()))
+        share = size / max(size, float(p.sum()))
         is_mild = p.min() == p.max() or p.max() * share <= 1 / 2
         if design.strata or not (share <= 1 / 4 or (is_mild and getattr(self.inner, "is_memoryless", False))):
             return None
-        return replace(design, probabilities=self.probabilities, limit=self.size)
+        return replace(design, probabilities=self.probabilities, limit=size)
 
     def cohort(self, round: int) -> Ids:
-        """Return a uniform sample of `size` available clients, or all of them if there are fewer."""
-        return sample_clients(self.inner.cohort(round), self.size, self.seed, "participation.select", round)
+        """Return a uniform sample of the available clients."""
+        available = self.inner.cohort(round)
+        return sample_clients(
+            available, self.selection.count_places(len(available)), self.seed, "participation.select", round
+        )
 
     @property
     def _fixed_available_client_count(self) -> int | None:
@@ -111,16 +140,14 @@ class ClientSamplingProcess:
         available = periodicity.get_round_probabilities(self.inner, round)
         if available is None or not ((available == 0) | (available == 1)).all():
             return None
-        sampled: Vector = available * min(1.0, self.size / max(available.sum(), 1))
+        count = int(available.sum())
+        sampled: Vector = available * min(1.0, self.selection.count_places(count) / max(count, 1))
         return sampled
 
     @cached_property
     def probabilities(self) -> Vector | None:
         """The fraction of rounds in which each client takes part, or None if it has no closed form."""
         base = self.inner.probabilities
-        if base is not None and self._fixed_available_client_count is not None:
-            return np.asarray(
-                base * (min(self.size, self._fixed_available_client_count) / self._fixed_available_client_count),
-                np.float64,
-            )
+        if base is not None and (count := self._fixed_available_client_count) is not None:
+            return np.asarray(base * (min(self.selection.count_places(count), count) / count), np.float64)
         return None if base is None else periodicity.compute_mean_probabilities(self)

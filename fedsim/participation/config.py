@@ -117,7 +117,7 @@ class Participation(ABC):
 
         `select` must not sample more clients than exist, and `modulate` must be applicable to their probabilities.
         """
-        if isinstance(self.select, ClientSelection) and self.select.size > world.num_clients:
+        if isinstance(self.select, ClientSelection) and (self.select.size or 0) > world.num_clients:
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
         if isinstance(self.modulate, Modulation) and self.modulate.needs_probabilities:

@@ -16,12 +16,13 @@ from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
+from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
 from fedsim.participation.membership import assign_clients
 from fedsim.participation.processes.groups import Groups
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.selector import Selection
+from fedsim.participation.selector import Selector
 from fedsim.participation.speeds import Speeds, check_speeds, resolve_speeds
 from fedsim.tabular.numbers import DecimalMark
 
@@ -234,13 +235,13 @@ def _invite_within_groups(
 
 
 def _get_size(participation: Participation) -> int | None:
-    if isinstance(participation.select, Selection):
+    if isinstance(participation.select, Selector | ClientSelection):
         return participation.select.size
     return participation.size if isinstance(participation, Uniform) else None
 
 
 def _set_size(participation: Participation, size: int) -> Participation:
-    if isinstance(participation.select, Selection):
+    if isinstance(participation.select, Selector | ClientSelection):
         return replace(participation, select=replace(participation.select, size=size))
     assert isinstance(participation, Uniform)
     return replace(participation, size=size)

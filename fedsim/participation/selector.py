@@ -23,8 +23,9 @@ from fedsim.plugins.randomness import seeding_global_generators
 class Selection(ABC):
     """Base class of the choices under `participation.select`. A new one derives from `Selector`."""
 
-    size: Annotated[int, Ge(1)]
-    """The number of clients to select in each round. If fewer are available, all of them take part."""
+    @abstractmethod
+    def count_places(self, available: int) -> int:
+        """Return how many clients are selected at most, if this many are available."""
 
     @abstractmethod
     def wrap_participation_process(self, process: ParticipationProcess, world: EnvironmentInfo) -> ParticipationProcess:
@@ -52,12 +53,18 @@ class Selector(Selection):
     True
     """
 
+    size: Annotated[int, Ge(1)]
+    """The number of clients to select in each round. If fewer are available, all of them take part."""
+
     is_adaptive: ClassVar[bool] = True
     """Whether the choice depends on the clients' data or training. If not, the cohorts exist before training."""
     knows_chances: ClassVar[bool] = False
     """Whether `select` returns a `Draw`, by whose chances the rule divides."""
     selects_every_round: ClassVar[bool] = False
     """Whether `select` is called even if all available clients have a place, so that it can hold some back."""
+
+    def count_places(self, available: int) -> int:
+        return self.size
 
     @property
     def reports(self) -> tuple[str, ...]:

@@ -24,6 +24,7 @@ from fedsim.plugins.reference import (
     build_plugin_ref_from_object,
 )
 from fedsim.scenario.across import Choice, parse_axes
+from fedsim.scenario.app_rate import adopt_app_rate
 from fedsim.scenario.changes import record_removal
 from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_sections_are_compatible
@@ -413,6 +414,8 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         settings=_build_settings(written, full_tree, axes) if axes and not is_loading_saved_scenario() else (),
         history=replace(history, unset_variables=unset_variables),
     )
+    if "client" in valid:
+        valid["client"] = adopt_app_rate(valid["client"], raw)
     return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
 
 

@@ -18,6 +18,7 @@ from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import plugin as data_plugin
 from fedsim.data.regrouping import pool_examples, pool_training_examples, share_test_set
+from fedsim.data.reserved_tests import keep_part_of_test_set
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as model_plugin
 from fedsim.participation import AnyParticipation, Participation
@@ -357,7 +358,10 @@ class Scenario:
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
-        loaded = load_split_data(self)
+        reserve = self.evaluate.test_reserve
+        loaded = load_split_data(self if reserve is None else replace(self, validation=None))
+        if reserve is not None:
+            loaded = keep_part_of_test_set(loaded, reserve, is_reserved=self.validation is not None)
         if self.reference == "centralized":
             held_out = draw_held_out_clients(self.evaluate.held_out, loaded.num_clients, self.effective_data_seed)
             return pool_training_examples(share_test_set(loaded) if self.evaluate.shared_test else loaded, held_out)

@@ -75,6 +75,9 @@ class EvaluationConfig:
     on_training_examples: bool = field(default=False, metadata=ADDED_LATER)
     """Accept scores on examples that the model has trained on. Clients without test examples are then scored on their
     training examples, and a warm start draws its own split. Tables mark such scores."""
+    test_reserve: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    """The fraction of the test set that is reserved for tuning. A run with `validation` is scored on this part instead
+    of training examples, and any other run on the rest. A study sets it to tune a Flower app."""
     update_variance: bool = field(default=True, metadata=ADDED_LATER)
     """Report the metrics `sampling_variance` and `update_variance` in every round. Each can need one more float64 sum
     of the model's size from every node. `false` saves their memory and time."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zlib import adler32
 
 import numpy as np
@@ -20,7 +20,6 @@ from flwr.serverapp import Grid
 
 from fedsim.backends import flower_records
 from fedsim.backends.grid import NodeGrid, RoundWork
-from fedsim.clients.device_arrays import CPU
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.aggregation_requests import (
     CORRECTION_PREFIX,
@@ -46,6 +45,7 @@ from fedsim.participation.message_account import RoundMessages, describe_message
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, copy_value_if_passed_to_plugin
 from fedsim.plugins.randomness import seeding_global_generators
+from fedsim.server.arriving_clients import admit_clients_on_arrival
 from fedsim.server.base import RoundResult, ServerState, ServerStrategy
 from fedsim.server.held_out_clients import expand_to_all_clients, hide_held_out_clients
 from fedsim.server.lr_rescaling import RescaleStoredUpdates
@@ -54,6 +54,9 @@ from fedsim.server.model_update import update_model
 from fedsim.server.steps import AggregationStep, ServerRound
 from fedsim.server.stored_rows import ReadStoredRows
 from fedsim.strategies.lr_rescaling import Rates
+
+if TYPE_CHECKING:
+    from fedsim.clients.device_arrays import TrainingDevice
 
 
 class RuleStrategy(ServerStrategy):
@@ -105,7 +108,7 @@ class RuleStrategy(ServerStrategy):
         self._limit_steps = limit_steps
         self._limit_absent_steps = limit_absent_steps
         self.upload_shapes = upload_shapes
-        self.rule = hide_held_out_clients(rule, population)
+        self.rule = hide_held_out_clients(admit_clients_on_arrival(rule, population), population)
         self.correction = self.rule.get_correction()
         self.population = population
         self.participation = participation
@@ -123,8 +126,8 @@ class RuleStrategy(ServerStrategy):
         rescaling = () if learning_rates is None else (RescaleStoredUpdates(learning_rates),)
         reading = (ReadStoredRows(self._call_nodes, num_nodes),) if rule.stores_updates else ()
         self.steps = (*rescaling, *reading, AverageBuffers(), *steps)
-        self.device = CPU
-        """Where the model and the sums are. A state's vectors follow them, because they are computed from them."""
+        self.gpu: TrainingDevice | None = None
+        """Where the model and the sums are, if not on the host. A state's vectors are computed there too."""
         self._grid: Grid | None = None
         self._round: ServerRound | None = None
         self._pool = VectorPool()
@@ -203,7 +206,7 @@ class RuleStrategy(ServerStrategy):
         if not grid.has_local_nodes:
             return super().choose_participants(server_round, grid)
         tasks = self.build_node_training_tasks(server_round)
-        if not (tasks and self.device.is_gpu) or grid.is_in_process:
+        if not (tasks and self.gpu) or grid.is_in_process:
             return tasks
         params = np.asarray(next(iter(tasks.values())).params)
         return {node: replace(task, params=params) for node, task in tasks.items()}
@@ -212,8 +215,8 @@ class RuleStrategy(ServerStrategy):
         """Choose a round's participants, and return each node's task: who trains, and which sums to return."""
         state = self.state
         assert state is not None, "`initialize_state` must be called first"
-        if self.device.is_gpu:
-            self.state = state = replace(state, params=self.device.move_array(state.params))
+        if self.gpu is not None:
+            self.state = state = replace(state, params=self.gpu.move_array(state.params))
         cohort = self._add_context(state, self._choose_cohort(server_round))
         rate = self.server_lr_factor * self.rule.get_server_lr(server_round)
         round = ServerRound(
@@ -362,8 +365,9 @@ class RuleStrategy(ServerStrategy):
             sums = combine_node_replies(
                 [reply.sums for reply in received], plan.requests, size, self.num_buffer_values, self.upload_shapes
             )
-        if self.device.is_gpu:
-            sums = {name: self._move_sum(plan.requests[name], total) for name, total in sums.items()}
+        if self.gpu is not None:
+            linear = (name for name in sums if isinstance(plan.requests[name], LinearSum))
+            sums = {**sums, **{name: self.gpu.move_array(sums[name]) for name in linear}}
         rule_sums, correction_sums = plan.split_rule_and_correction_sums(sums)
         round.sums = self._add_server_terms_to_update_sums(rule_sums, round.invited, received)
         round.exact_sums = round.sums
@@ -373,8 +377,8 @@ class RuleStrategy(ServerStrategy):
         metrics = self._run_rule(round, correction_sums, size)
         for step in self.steps:
             step.after_rule(round)
-        if round.update is not None:
-            round.update = self.device.move_array(round.update)
+        if round.update is not None and self.gpu is not None:
+            round.update = self.gpu.move_array(round.update)
         is_plugin = isinstance(self.rule.server_optimizer, PluginConfig)
         with seeding_global_generators(self.population.seed, server_round) if is_plugin else nullcontext():
             round.state = update_model(round.state, round.update, self.rule, round.rate, server_round, self.layout)
@@ -398,9 +402,6 @@ class RuleStrategy(ServerStrategy):
             messages=self._describe_messages(round.invited, round.instructions, round.requests, round.step_requests),
             reports=round.reports,
         )
-
-    def _move_sum(self, request: NodeRequest, total: Vector) -> Vector:
-        return self.device.move_array(total) if isinstance(request, LinearSum) else total
 
     def _run_rule(self, round: ServerRound, correction_sums: Sums, size: int) -> dict[str, float]:
         """Call `step` of the rule and of its correction, and return the metrics that they report."""

@@ -25,7 +25,7 @@ from fedsim.metrics.validity import UNDEFINED, is_measured, is_undefined
 from fedsim.scenario import EarlyStoppingConfig, Scenario, override
 from fedsim.scenario.checks.search_space import ParsedHyperparameterSearch, SearchRange
 from fedsim.study.phase_diagram_axes import is_scenario_valid_with_value
-from fedsim.study.tuning.held_out import SplitFixer
+from fedsim.study.tuning.held_out import SplitFixer, reserve_tests_for_apps
 from fedsim.study.tuning.optimized_metric import (
     check_metric_is_reported,
     choose_search_metric,
@@ -165,14 +165,13 @@ class SearchTrialScorer:
 
 def hold_out_for_search(scenario: Scenario, search: ParsedHyperparameterSearch) -> Scenario:
     """Return the scenario of the trials. They are scored on held-out training data, and never meet its test set."""
-    if scenario.client.app is not None:
-        problem = "a Flower app reads its own training data, so a search could only select on the test set"
-        raise ScenarioError(f"sweep.search: {problem}; remove this key, and list the values to try")
+    (scenario,) = reserve_tests_for_apps([scenario])
     keys: dict[str, Any] = dict.fromkeys(("sweep", "compare", "across"))
     # A quadratic problem has no examples to hold out.
     if scenario.validation is None and scenario.data.dataset != "quadratic":
         keys["validation"] = DEFAULT_VALIDATION
-        log.warning("validation: note: the trials are scored on a fifth of the training data; this key sets the share")
+        source = "training data" if scenario.evaluate.test_reserve is None else "test set (`evaluate.test_reserve`)"
+        log.warning("validation: note: the trials are scored on a fifth of the %s; this key sets the share", source)
     (base,) = keep_tests_unseen([override(scenario, [*keys.items()])], is_study=True)
     return base if search.seeds is None else SplitFixer(loads_data=True).fix(base)
 

@@ -38,6 +38,9 @@ class FedAvgVariant(Rule[InverseProbabilities]):
         """Divide the weighted sum of the updates by the participants' total weight, as FedAvg does."""
         return self._underlying_fedavg_rule.step(state, cohort, sums)
 
+    def admit(self, state: InverseProbabilities, population: Population) -> InverseProbabilities:
+        return self._underlying_fedavg_rule.admit(state, population)
+
 
 @dataclass(frozen=True, kw_only=True)
 class FedOpt(FedAvgVariant):

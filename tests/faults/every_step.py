@@ -45,7 +45,7 @@ def prepare(command):
 def execute(command):
     """Run the command, or continue it as the manual says, and return the final models' hashes."""
     if command == "study":
-        runs = fedsim.compare(STUDY, seeds=2, out="runs/s", parallel=1)
+        runs = [one.outcome for one in fedsim.compare(STUDY, seeds=2, out="runs/s", parallel=1).entries]
     elif command == "resume":
         runs = [fedsim.resume("runs/s", rounds=8)]
     elif Path("runs/b/scenario.yaml").exists():

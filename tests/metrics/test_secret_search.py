@@ -13,7 +13,16 @@ from fedsim.core.addresses import hide_address_password, hide_passwords, is_addr
 
 MARK = "5ecret"
 CODE = f"""
+from dataclasses import dataclass
 import numpy as np
+from fedsim.strategies.fedavg import FedAvg
+
+@dataclass(frozen=True, kw_only=True)
+class Mine(FedAvg):
+    api_key: str = ""
+    dsn: str = ""
+    blob: str = ""
+    url: str = ""
 
 def load(api_key: str, dsn: str, blob: str, url: str, client_key: str = "hospital"):
     assert all("{MARK}" in value for value in (api_key, dsn, blob, url))
@@ -109,7 +118,7 @@ def test_no_study_shows_a_secret_that_it_varies(section, name, capfd, caplog, qu
     if section == "sweep":
         study = {"sweep": {f"data.{name}": values, "data.client_key": ["hospital", "region"]}}
     elif section == "tune":
-        study["tune"] = {"grid": study["tune"]}
+        study = {"compare": [{"name": "./mine.py:Mine"}], "tune": {"grid": {"strategy." + name: values}}}
     elif section == "compare":
         study = {"compare": ["fedavg", {"name": "other", "strategy": "fedau", "data": {name: values[1]}}]}
     Path("s.json").write_text(json.dumps(SCENARIO | {"data": SCENARIO["data"] | SECRETS, "seeds": 1} | study))

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedsim.core.aggregation_requests import add_training_statistics, sum_statistics_exactly
-from fedsim.engine.round.metrics import compute_update_variance
+from fedsim.server.update_variance import compute_update_variance
 
 pytestmark = pytest.mark.slow
 

@@ -51,18 +51,23 @@ def _write_code(rule: Strategy, scenario: Mapping[str, Any], num_clients: int) -
         selection = {"how": "uniform", "size": participation["size"]}
     options = map_addresses(_list_changed_options(rule), hide_address_password)
     name = options.pop("name")
+    selection = selection and {key: value for key, value in selection.items() if value is not None}
+    is_open = isinstance(rule, Rule) and rule.admits_clients and (selection or {}).get("how") != "oldest"
+    sent = _list_sent_settings(scenario["client"])
+    own = {key: value for key, value in _list_client_settings(scenario["client"]).items() if key not in sent}
     arguments = {
-        "num_clients": num_clients,
+        "num_clients": None if is_open else num_clients,
         # The real connections take the place of the simulated availability.
         "participation": {"kind": "full", "select": selection} if selection else {"kind": "full"},
         "round_s": next(_find_round_lengths(participation), None),
         "average_rounds": scenario["server"].get("average_rounds"),
+        "client": sent,
     }
     lines = [f"{key}={value!r}," for key, value in arguments.items() if value is not None]
     lines += [f"{key}={value!r}," for key, value in options.items()]
     if participation.get("pace") == "ready":
         lines.append("min_available_nodes=1,")
-    if rule.weights == "examples":
+    if rule.weights == "examples" and not is_open:
         lines.append("num_examples=num_examples,  # Each client's number of examples.")
     if rule.needs_probabilities():
         lines.append("probabilities=probabilities,  # The share of rounds in which each client trains.")
@@ -75,8 +80,8 @@ def _write_code(rule: Strategy, scenario: Mapping[str, Any], num_clients: int) -
             *(f"    {line}" for line in (f"{name!r},", *lines)),
             ")",
             f"result = strategy.start({start})",
-            "# Each ClientApp trains with:",
-            *(f"#   {key}: {json.dumps(value)}" for key, value in _list_client_settings(scenario["client"]).items()),
+            "# Each ClientApp takes its rate from `lr` in the message's config, and trains with:",
+            *(f"#   {key}: {json.dumps(value)}" for key, value in own.items()),
             *(f"# Unlike the simulation, {text}." for text in _list_differences(rule, scenario)),
         ]
     )
@@ -96,6 +101,18 @@ def _find_round_lengths(participation: Mapping[str, Any]) -> Iterator[float]:
         yield participation["round_s"]
     for part in participation.get("processes") or ():
         yield from _find_round_lengths(part)
+
+
+def _list_sent_settings(client: Mapping[str, Any]) -> dict[str, Any]:
+    sent = {"lr": client["lr"]}
+    if client["lr_decay"] != 1:
+        sent["lr_decay"] = client["lr_decay"]
+    # A rate that changes in every step is the ClientApp's matter.
+    if client.get("schedule") and client["schedule"].get("by") != "step":
+        sent["schedule"] = client["schedule"]
+    if client.get("train_config"):
+        sent["train_config"] = client["train_config"]
+    return sent
 
 
 def _list_client_settings(client: Mapping[str, Any]) -> dict[str, Any]:

@@ -115,14 +115,13 @@ class _ClientAppTrainer:
         self._work = work
         self._location = str(plan.project.client_app_file or plan.project.folder)
         self._legacy = flower_private.is_legacy_client_app(host.app)
-        rate = find_learning_rate_option(plan.run_config)
-        self._lr = None if rate is None else float(plan.run_config[rate])
+        self._rate_option = None if "lr" in plan.train_config else find_learning_rate_option(plan.run_config)
 
     def train(self, job: Job, start: Parameters, state: bytes | None, shared: BroadcastVectors) -> CustomTrainingResult:
         """Train one client by sending a training message to the ClientApp, and return the client's update."""
         client, round, draw_round = job
-        config: dict[str, Any] = {"lr": self._work.get_lr(round) if self._lr is None else self._lr}
-        config |= {**self._plan.train_config, "server-round": round}
+        rate = float(self._work.get_lr(round))
+        config = {"lr": rate, **self._plan.train_config, "server-round": round}
         self._model.load(start)
         arrays = ArrayRecord()
         for name, values in self._model.copy_state_dict().items():
@@ -137,7 +136,7 @@ class _ClientAppTrainer:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
             with gpu.hide_gpus_if_device_is_cpu(self._model.device):
                 reply, new_context = self._host.handle(
-                    message, self._create_flower_context(client, state), (client + 1, draw_round)
+                    message, self._create_flower_context(client, state, rate), (client + 1, draw_round)
                 )
         finally:
             restore_generator_states(generator_states)
@@ -148,13 +147,14 @@ class _ClientAppTrainer:
             reply_content = legacy_client.fit_result_to_reply(reply_content, NUM_EXAMPLES_KEY, self._location)
         return self._parse_training_reply(reply_content, [*arrays], start, _serialize_client_state(new_context.state))
 
-    def _create_flower_context(self, client: int, state: bytes | None) -> Context:
+    def _create_flower_context(self, client: int, state: bytes | None, rate: float) -> Context:
+        rates = {} if self._rate_option is None else {self._rate_option: rate}
         return Context(
             run_id=RUN_ID,
             node_id=FIRST_NODE_ID + client,
             node_config={"partition-id": client, "num-partitions": self._num_clients},
             state=RecordDict() if state is None else _deserialize_client_state(state),
-            run_config=dict(self._plan.run_config),
+            run_config={**self._plan.run_config, **rates},
         )
 
     def _summarize_traceback(self, reason: str) -> str:

@@ -6,15 +6,15 @@ import logging
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 
 from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE
 from fedsim.core import ClientData, FedsimError, Layout, Population, Rule, ScenarioError, TargetSpec
-from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files
+from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files, resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.contracts import Parameters, Vector
+from fedsim.core.contracts import Parameters, compute_objective_weights
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import Partitioned
 from fedsim.data.client_labels import LabelReader
@@ -23,6 +23,7 @@ from fedsim.data.server_examples import take_server_examples
 from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment import uplink_compression
 from fedsim.engine.experiment.ambiguities import reject_ambiguous_task
+from fedsim.engine.experiment.app_probes import ask_for_sizes
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
 from fedsim.engine.experiment.client_evaluation import choose_scored_clients
@@ -53,6 +54,7 @@ from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices, build_process_and_clock
 from fedsim.participation.held_out_clients import ProcessWithoutHeldOutClients, draw_held_out_clients
 from fedsim.participation.named_groups import apply_group_lengths, apply_group_speeds, find_members
+from fedsim.participation.schedules.file import read_arrivals
 from fedsim.participation.simulator import count_local_steps
 from fedsim.run_folder.formats.branch import BranchPoint
 from fedsim.scenario import Scenario, add_source_locations, hash_input_files
@@ -62,29 +64,6 @@ from fedsim.strategies.peers import is_gossip
 from fedsim.task import choose_default_loss
 
 log = logging.getLogger("fedsim")
-
-
-def compute_objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
-    """Return the weight of each client in the training objective.
-
-    Parameters
-    ----------
-    weights : "uniform" gives each of the N clients 1/N. "examples" gives it its share of all training examples.
-    num_examples : (N,) the number of training examples of each client.
-
-    Returns
-    -------
-    The weights (N,), which sum to 1.
-
-    Examples
-    --------
-    >>> compute_objective_weights("examples", np.array([1, 3]))
-    array([0.25, 0.75])
-    """
-    if weights == "uniform":
-        return np.full(len(num_examples), 1.0 / len(num_examples))
-    shares: Vector = num_examples / num_examples.sum()
-    return shares
 
 
 def build_experiment(
@@ -251,7 +230,10 @@ def _assemble_experiment(
         probabilities = (
             probabilities * scenario.faults.success_probability
         )  # p_i is the probability that a client replies.
-    weights = compute_objective_weights(strategy.weights, data.num_examples)
+    sizes = data.num_examples
+    if scenario.client.app is not None and strategy.weights == "examples" and scenario.client.sizes == "replies":
+        sizes = ask_for_sizes(scenario, data)
+    weights = compute_objective_weights(strategy.weights, sizes)
     if held_out is not None:
         process = ProcessWithoutHeldOutClients(process, held_out)
         weights = np.where(held_out, 0.0, weights / weights[~held_out].sum())
@@ -259,9 +241,10 @@ def _assemble_experiment(
     work = apply_group_lengths(scenario.client, scenario.groups, membership)
     # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else count_local_steps(work, data)
-    population = Population(
-        data.num_examples, weights, probabilities, steps, scenario.seed, is_bernoulli, work, held_out=held_out
-    )
+    population = Population(sizes, weights, probabilities, steps, scenario.seed, is_bernoulli, work, held_out=held_out)
+    recorded = getattr(scenario.participation, "file", None) if scenario.participation.kind == "schedule" else None
+    if recorded is not None and held_out is None:
+        population = replace(population, arrivals=read_arrivals(resolve_path(recorded, scenario.folder)))
     if attackers is not None:
         population = replace(population, attackers=attackers)
     check_robust_rule(scenario, population, process)

@@ -39,7 +39,7 @@ def count_recent_clients(scenario: Scenario, process: ParticipationProcess, wind
         return min(limit, window * (selector.size or limit))
     if has_ready_pace(scenario.effective_participation):
         select = scenario.effective_participation.select
-        return min(limit, window * select.size) if isinstance(select, Selection) else limit
+        return min(limit, window * select.count_places(limit)) if isinstance(select, Selection) else limit
     cohorts: deque[Ids] = deque()
     counts = np.zeros(limit, np.int64)
     most = 0

@@ -455,7 +455,7 @@ def has_overflowed(failure: Failure) -> bool:
 def advise_against_overflow(scenario: Scenario) -> str:
     """Return what to change if local training diverges."""
     if scenario.client.app is not None:
-        return "lower the app's learning rate, or `client.lr` if it has none"
+        return "lower `client.lr`, or the app's own learning rate if it ignores that"
     if isinstance(scenario.data, Table) and not scenario.data.scale_label:
         return "lower `client.lr`, or set `data.scale_label: true` if the label is a large number"
     return "lower `client.lr`"

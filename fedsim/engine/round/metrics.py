@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import isnan, sqrt
-from sys import float_info
 from typing import Any
 
 import numpy as np
@@ -16,7 +15,7 @@ import numpy.typing as npt
 
 from fedsim.clients.update_validation import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX, NO_EXAMPLES
 from fedsim.core import Cohort, Diagnostics, Failure, Population, Reply, Strategy
-from fedsim.core.column_blocks import compute_dot, start_dot
+from fedsim.core.column_blocks import start_dot
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.gpu_arrays import download
 from fedsim.core.rng import Mask
@@ -25,6 +24,10 @@ from fedsim.participation.message_account import MessageHistory
 from fedsim.participation.simulator import RoundAttendance
 from fedsim.server.base import RoundResult
 from fedsim.server.influence import add_influence, store_work
+from fedsim.server.update_variance import (
+    measure_update_variance,
+    square_mean_update,
+)
 
 Arrays = dict[str, npt.NDArray[Any]]
 CRASH_KINDS = ("raised", "non-finite", "shape", "timeout", "crash", "host", NO_EXAMPLES)
@@ -69,7 +72,7 @@ def compute_round_metrics(
         # In float32, the squares overflow long before the parameters do.
         start_dot(params, params, lambda block: block.astype(np.float64)),
         0.0 if outcome.update is None else start_dot(outcome.update, outcome.update),
-        _square_mean_update(outcome, clients) if clients and outcome.cohort_sum is not None else 0.0,
+        square_mean_update(outcome, clients) if clients and outcome.cohort_sum is not None else 0.0,
     )
     values = {
         **compute_participation_metrics(outcome.cohort, outcome.failures, attendance),
@@ -309,48 +312,3 @@ class RunTotals:
         return vectors | (
             self.weights.build_per_client_metrics(population.probabilities) if self.weights is not None else {}
         )
-
-
-def compute_squared_norm(vector: npt.NDArray[np.float64]) -> float:
-    """Return ||vector||^2.
-
-    >>> compute_squared_norm(np.array([3.0, 4.0]))
-    25.0
-    """
-    return compute_dot(vector, vector)
-
-
-def _square_mean_update(outcome: RoundResult, count: float) -> Any:
-    assert outcome.cohort_sum is not None
-
-    def to_mean(block: Vector) -> Vector:
-        return (block if outcome.cohort_factor == 1 else block * outcome.cohort_factor) / count
-
-    return start_dot(outcome.cohort_sum, outcome.cohort_sum, to_mean)
-
-
-def measure_update_variance(outcome: RoundResult, count: float, mean_square: float | None = None) -> float:
-    """Return the variance of the `count` updates of a round whose `cohort_sum` is known."""
-    assert outcome.cohort_sum is not None
-    if mean_square is None:
-        mean_square = float(_square_mean_update(outcome, count))
-    squares = outcome.cohort.statistics["delta_square"]
-    return compute_update_variance(count, squares, mean_square, len(outcome.cohort_sum))
-
-
-def compute_update_variance(count: float, square_norms: float, square_of_mean: float, size: int) -> float:
-    """Return the variance of updates of some size, from their number, their summed squares and their mean's square.
-
-    For n updates delta_i, the variance (1/n) sum_i ||delta_i - mean||^2 equals sum_i ||delta_i||^2 / n - ||mean||^2.
-    The two terms cancel when the updates agree, so a result below the rounding error of these sums is reported as 0.
-    The variance of no updates is 0.
-
-    >>> compute_update_variance(2, 0.0 + 4.0, 1.0, size=1)
-    1.0
-    """
-    if count == 0:
-        return 0.0
-    mean_square = square_norms / count
-    variance = mean_square - square_of_mean
-    noise = (8 + count + size**0.5) * float_info.epsilon * mean_square
-    return float(variance) if not variance <= noise else 0.0  # `not <=` preserves NaN, unlike `>`.

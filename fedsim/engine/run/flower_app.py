@@ -21,11 +21,12 @@ from fedsim.core.contracts import EnvironmentInfo, ParticipationProcess
 from fedsim.core.flower_project import read_flower_project
 from fedsim.core.run_files import SPOOL_FILE
 from fedsim.engine.run.folder import create_run_folder
-from fedsim.engine.run.run_description import summarize_timing
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.catalog import MetricCatalog
+from fedsim.metrics.measured.learning import APP_METRIC_NAMES
 from fedsim.metrics.recorder import RunEventRecorder
 from fedsim.metrics.summary_types import Summary, as_summary
+from fedsim.metrics.timing_summary import summarize_timing
 from fedsim.participation import ScheduleHash
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.run_folder.formats.event_log import EventLog
@@ -39,8 +40,6 @@ from fedsim.scenario.serialization import map_addresses
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
-APP_METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
-"""Maps the names that apps use for the global model's metrics to fedsim's names."""
 NUM_ROUNDS_KEYS = ("num-server-rounds", "num_server_rounds", "num-rounds", "rounds")
 CSV_COLUMNS = ("cohort_size", "empty_round", "num_invited", "num_crashed", "train_loss", "test_loss", "test_accuracy")
 

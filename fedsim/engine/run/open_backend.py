@@ -310,8 +310,8 @@ def create_training_loop(
 
     strategy = experiment.create_server_strategy(environment)
     device = TrainingDevice(server_device)
-    if isinstance(strategy, RuleStrategy):
-        strategy.device = device
+    if isinstance(strategy, RuleStrategy) and device.is_gpu:
+        strategy.gpu = device
     return ServerLoop(
         experiment=experiment,
         environment=environment,

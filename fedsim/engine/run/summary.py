@@ -21,16 +21,14 @@ from fedsim.engine.round.plugin_metrics import REPLACED
 from fedsim.engine.run.data_hash import DATA_HASH_KEY, has_unhashed_data
 from fedsim.engine.run.doubts import summarize_bias
 from fedsim.engine.run.outputs import RunOutputs
-from fedsim.engine.run.run_description import (
-    find_software_versions,
-    summarize_timing,
-)
+from fedsim.engine.run.run_description import find_software_versions
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.declarations import record_declarations, record_directions
 from fedsim.metrics.forecast_summary import FORECAST
 from fedsim.metrics.main_metric import name_summary_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.summary_types import Summary
+from fedsim.metrics.timing_summary import summarize_timing
 from fedsim.run_folder.formats.models import hash_params
 from fedsim.run_folder.formats.summary import peak_rss_bytes
 from fedsim.run_folder.mkl_branches import BRANCH_KEY, DRIVER_KEY

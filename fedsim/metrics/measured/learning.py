@@ -16,6 +16,8 @@ from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
 SERVER: Facts = ("server",)
+APP_METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
+"""Maps the names that apps use for the global model's metrics to fedsim's names."""
 LATEST = "latest_"
 """The prefix of the latest model's scores, in a run whose result is the average model."""
 

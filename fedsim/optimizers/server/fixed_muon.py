@@ -29,7 +29,8 @@ from math import sqrt
 from typing import ClassVar, Literal
 
 from fedsim.core.server_optimizer import Moments, ServerStepInfo, Vector
-from fedsim.optimizers.server.muon import MuonBase, list_tensors, normalize
+from fedsim.optimizers.server.matrices import list_tensors
+from fedsim.optimizers.server.muon import MuonBase, normalize
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +53,7 @@ class FixedMuon(MuonBase):
         first = self.momentum * state.first + update  # m
         rate = 0.5 / sqrt(server.round + 10)
         step = first.copy()
-        for part, matrix in list_tensors(server):
+        for part, matrix in list_tensors(server, self.layout):
             if matrix is None:
                 step[part] = 0.1 * rate * sqrt(part.stop - part.start) * normalize(first[part])
             else:

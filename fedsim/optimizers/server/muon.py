@@ -27,18 +27,19 @@ the bias or the normalization after it, and takes the filters as the rows.
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Lt
 from threadpoolctl import ThreadpoolController
 
 from fedsim.core.column_blocks import start_dot
+from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.gpu_arrays import is_on_gpu
-from fedsim.core.model_layout import Layout
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
+from fedsim.optimizers.server.matrices import Matrix, list_tensors
 
 _NEGLIGIBLE = 1e-12
 _get_thread_pools = cache(ThreadpoolController)
@@ -53,6 +54,9 @@ class MuonBase(UpdateTransform):
     shrink: Annotated[float, Ge(0), Lt(1)] = 0.15
     """A weight decay: each matrix also moves toward zero, by this fraction of the length of its step. At 1, it
     could never grow."""
+    layout: Literal["filters_first", "filters_last"] | None = field(default=None, metadata=ADDED_LATER)
+    """Where a tensor has its filters: first as in PyTorch, or last as in Keras and Flax. By default, the tensors' names
+    and shapes decide, and a Flower deployment asks for this key if they do not."""
 
     def init(self, params: Parameters) -> Moments:
         return Moments(np.zeros(len(params)), np.zeros(0))
@@ -70,6 +74,7 @@ class Muon(MuonBase):
 
     The step is about as long in a weak direction as in a strong one:
 
+    >>> from fedsim.core import Layout
     >>> server = ServerStepInfo(1, np.zeros(4, np.float32), layout=Layout(("weight",), ((2, 2),)))
     >>> Muon().apply(Muon().init(server.params), np.array([4.0, 0.0, 0.0, 0.1]), server)[1].round(1).tolist()
     [2.4, 0.0, 0.0, 3.2]
@@ -80,33 +85,11 @@ class Muon(MuonBase):
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo) -> tuple[Moments, Vector]:
         first = self.momentum * state.first + update  # m
         step = first.copy()
-        for part, matrix in list_tensors(server):
+        for part, matrix in list_tensors(server, self.layout):
             if matrix is not None:
                 direction = self.compute_direction(first[part], server.params[part], matrix)
                 step[part] = _compute_norm(first[part]) * direction
         return Moments(first, state.second), step
-
-
-class Matrix(NamedTuple):
-    """The two sides to which a tensor is reshaped, and how many filters or output units it has."""
-
-    sides: tuple[int, int]
-    rows: int
-
-
-def list_tensors(server: ServerStepInfo) -> list[tuple[slice, Matrix | None]]:
-    """Return each tensor's place in the flat vector, with its form as a matrix if it has two or more axes."""
-    layout = server.layout or Layout(("",), ((len(server.params),),))
-    tensors = []
-    for index, shape in enumerate(layout.shapes):
-        if len(shape) < 2 or 0 in shape:
-            matrix = None
-        elif _has_filters_last(layout, index):
-            matrix = Matrix((-1, shape[-1]), rows=shape[-1])
-        else:
-            matrix = Matrix((shape[0], -1), rows=shape[0])
-        tensors.append((slice(*layout.offsets[index : index + 2]), matrix))
-    return tensors
 
 
 def orthogonalize(matrix: Vector) -> Parameters:
@@ -123,14 +106,6 @@ def orthogonalize(matrix: Vector) -> Parameters:
             # A is symmetric, and NumPy multiplies a matrix by its transpose in half the time.
             x[:] = 3.4445 * x + (-4.7750 * gram + 2.0315 * (gram @ gram.T)) @ x
     return x
-
-
-def _has_filters_last(layout: Layout, index: int) -> bool:
-    shape = layout.shapes[index]
-    name = layout.names[index]
-    # Flower numbers the arrays of `get_weights()`.
-    may_be_keras = name.isdecimal() or "kernel" in name
-    return may_be_keras and shape[0] != shape[-1] and layout.shapes[index + 1 : index + 2] == (shape[-1:],)
 
 
 def _compute_norm(vector: Vector) -> Vector:

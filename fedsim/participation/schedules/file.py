@@ -144,6 +144,15 @@ def read_schedule(
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
 
 
+def read_arrivals(path: Path) -> npt.NDArray[np.int64] | None:
+    """Return the round in which each client was first seen, if the file is the record of an open fleet."""
+    if _is_table(path):
+        return None
+    with np.load(path) as archive:
+        arrivals: npt.NDArray[np.int64] | None = archive.get("arrivals")
+    return arrivals
+
+
 def _select_members(saved: SavedSchedule, group: NamedGroupEnvironment) -> SavedSchedule:
     if saved.clients == group.outer.num_clients:
         matrix = np.array([np.packbits(np.unpackbits(row)[group.members]) for row in saved.matrix])

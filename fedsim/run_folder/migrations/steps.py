@@ -19,6 +19,7 @@ from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.migrations import (
     client_files,
     client_keys,
+    flower_apps,
     gpu_precision,
     image_folders,
     image_targets,
@@ -64,6 +65,7 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
     ],
     12: [
         client_keys.unmask_client_keys,
+        flower_apps.keep_app_training,
         gpu_precision.keep_gpu_precision,
     ],
 }

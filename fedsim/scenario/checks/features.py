@@ -658,7 +658,12 @@ RUN_FEATURES = (
         needs=("gradients",),
     ),
     Feature("`pooled`", lambda pooled: pooled, ("pooled",), needs=("examples",), checks_compared=False),
-    Feature("`validation`", lambda validation: validation is not None, ("validation",), needs=("examples",)),
+    Feature(
+        "`validation`",
+        lambda validation, evaluate: validation is not None and evaluate.test_reserve is None,
+        ("validation",),
+        needs=("examples",),
+    ),
 )
 
 FEATURES = (*STRATEGY_FEATURES, *CLIENT_FEATURES, *RUN_FEATURES)

@@ -8,7 +8,6 @@ from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
 from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.devices import Devices
-from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.selector import Selection
 from fedsim.scenario.checks.consistency import predict_environment, run_section_validation_method
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -43,7 +42,7 @@ def check_device_speeds_fit_client_count(
     if (world := predict_environment(data, folder, [devices])) is not None:
         yield from run_section_validation_method("devices", devices, world)
     selection = participation.select if isinstance(participation.select, Selection) else participation
-    size = selection.size if isinstance(selection, Selection | Uniform) else 0
+    size = getattr(selection, "size", None) or 0
     if devices.count_invited_clients(size) > data.num_clients:
         text = f"invites {devices.invite:g} x {size} clients, but there are {data.num_clients}; lower it"
         yield ("devices", "invite"), text

@@ -11,6 +11,7 @@ from fedsim.data.traits import DataConfig
 from fedsim.participation import Participation
 from fedsim.participation.buffered.config import AnyServer, BufferedServer
 from fedsim.participation.processes.uniform import Uniform
+from fedsim.participation.selector import Selection
 from fedsim.scenario.checks.consistency import run_section_validation_method
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
 from fedsim.strategies.robust import RobustRule
@@ -55,7 +56,7 @@ def list_row_counts(
         largest = server.buffer or (1 if server.arrivals is None else max(map(len, server.arrivals)))
         return range(largest if server.file is None else 0, 0, -1)
     size = participation.size if isinstance(participation, Uniform) else num_clients
-    size = min(size, getattr(participation.select, "size", size))
+    size = min(size, participation.select.count_places(size)) if isinstance(participation.select, Selection) else size
     return range(min(num_clients, size + added), 0, -1)
 
 

@@ -22,6 +22,8 @@ def check_selector(participation: Participation, devices: Devices | None) -> Pro
         if part is not participation and get_adaptive_selector(part) is not None:
             text = "an adaptive selector chooses among all available clients; move it to participation.select"
             yield ("participation",), text
+    if getattr(participation.select, "fraction", None) and devices is not None and devices.invite > 1:
+        yield ("devices", "invite"), "needs a fixed number of replies; replace `select.fraction` with `select.size`"
     selector = get_adaptive_selector(participation)
     if selector is not None and selector.knows_chances and devices is not None and devices.invite > 1:
         text = "discards replies, which changes the chances by which the rule divides; remove it"

@@ -12,7 +12,7 @@ from fedsim.core import LocalTrainingConfig, ScenarioError
 from fedsim.core.data import get_own_test
 from fedsim.core.personalization import override_epochs_or_steps
 from fedsim.engine.trained.unseen_tests import load_quietly, without_warnings
-from fedsim.participation.selector import Selection
+from fedsim.participation.selector import Selector
 from fedsim.scenario import Scenario, override
 from fedsim.scenario.ready_made_entries import FEDERATED_CLIENT_KEYS
 
@@ -131,6 +131,6 @@ def _sample_cohorts(experiment: Experiment) -> tuple[Vector, float]:
     for number in range(1, rounds + 1):
         if len(cohort := experiment.process.cohort(number)):
             # For a selector that depends on training, the process gives all available clients.
-            shares[cohort] += min(1, select.size / len(cohort)) if isinstance(select, Selection) else 1
+            shares[cohort] += min(1, select.size / len(cohort)) if isinstance(select, Selector) else 1
             busy += 1
     return shares / rounds, busy / rounds

@@ -445,6 +445,7 @@ def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tupl
         scenario.validation,
         scenario.pooled,
         scenario.evaluate.shared_test,
+        scenario.evaluate.test_reserve,
         scenario.evaluate.held_out,
         scenario.task is not None and scenario.task.ignore_index is not None,
         None if scenario.task is None else scenario.task.positive,

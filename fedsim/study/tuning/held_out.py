@@ -25,7 +25,7 @@ from fedsim.data.time_split import LeakError
 from fedsim.data.traits import read_data_traits
 from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.scenario import Scenario, override
-from fedsim.study.tuning.planning import TuningGrid
+from fedsim.study.tuning.planning import DEFAULT_VALIDATION, TuningGrid
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +54,7 @@ def reject_leaking_trials(grid: TuningGrid) -> None:
 
 def _reject_other_splits(trial: Scenario, whole: Scenario) -> None:
     keys = ["data_seed", "data.test_fraction", "data.test_rows", "data.test_after", "data.split_by"]
+    keys.append("evaluate.test_reserve")
     keys.append(f"data.{get_split_seed_key(whole.data)}")
     if whole.data_seed is not None and whole.evaluate.clients is not None:
         keys += ["data.test_per_client", "data.clients", "data.partition", "evaluate.held_out"]
@@ -63,6 +64,14 @@ def _reject_other_splits(trial: Scenario, whole: Scenario) -> None:
             values = [getattr(value, name, None) for value in values]
         if values[0] != values[1]:
             raise LeakError(f"tune.trials: with another `{key}`, the trials would train on test examples; remove it")
+
+
+def reserve_tests_for_apps(runs: list[Scenario]) -> list[Scenario]:
+    """A Flower app reads its own training data, so its trials are scored on a part of the test set."""
+    if all(run.client.app is None for run in runs):
+        return runs
+    reserves = (run.evaluate.test_reserve or run.validation or DEFAULT_VALIDATION for run in runs)
+    return [override(run, [("evaluate.test_reserve", reserve)]) for run, reserve in zip(runs, reserves, strict=True)]
 
 
 class SplitFixer:
@@ -84,6 +93,7 @@ class SplitFixer:
         if self._loads_data:
             runs = keep_tests_unseen(runs, is_study=True, is_tuned=is_tuned, said=self._said)
         if is_tuned:
+            runs = reserve_tests_for_apps(runs)
             fixes_clients = any(map(self._draws_client_tests, runs))
             runs = [self.fix(run, fixes_clients=fixes_clients) for run in runs]
         return dict(zip(scenarios, runs, strict=True))

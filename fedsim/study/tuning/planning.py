@@ -7,6 +7,7 @@ The comparison then trains each method with its best values on all training data
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, is_dataclass, replace
 from functools import cached_property
 from itertools import islice
@@ -15,7 +16,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 from fedsim.analysis.tuning import MOMENTUM
 from fedsim.analysis.views.table import format_settings
-from fedsim.core import Problem, ScenarioError
+from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
 from fedsim.data.plugin import get_split_seed_key
@@ -186,6 +187,11 @@ class TuningGrid:
     setting: str = ""
     caveats: tuple[str, ...] = ()
 
+    @property
+    def uses_test_reserve(self) -> bool:
+        """Whether the trials are scored on a part of the test set."""
+        return any(point.tuning_scenario.evaluate.test_reserve for point in self.points)
+
     @cached_property
     def search(self) -> Search:
         """What proposes the points of every method."""
@@ -282,13 +288,9 @@ def build_tuning_grid(
             f"{request.name_option()}: the compared methods have different `validation` settings, but tuning needs one "
             "validation split; set `validation` once, for the whole scenario"
         )
-    if any(grid and scenarios[label].client.app is not None for label, grid in grids.items()):
-        raise ScenarioError(
-            f"{request.name_option()}: a Flower app (`client.app`) reads its own training data, so tuning cannot hold "
-            "out a part of them; remove `tune`, and try the values with `fedsim sweep`"
-        )
     exact = first.data.dataset == "quadratic"  # A quadratic problem has no examples to hold out.
     validation = None if exact else request.trial_overrides.get("validation") or first.validation or DEFAULT_VALIDATION
+    validation = first.evaluate.test_reserve or validation
     trial = {**request.trial_overrides, "validation": validation, "probe": None}  # Tuning needs no probe.
     searches = {
         label: MethodSearch(
@@ -343,6 +345,20 @@ def free_default_options(
     return kept
 
 
+def _ignores_rate(scenario: Scenario, known: dict[str, bool]) -> bool:
+    if scenario.client.app is None:
+        return False
+    from fedsim.engine.experiment.app_probes import ignores_rate
+
+    key = repr(scenario.client)
+    if key not in known:
+        known[key] = False
+        # The trials report an app's failure, unless only their machines have its data.
+        with suppress(FedsimError):
+            known[key] = ignores_rate(scenario)
+    return known[key]
+
+
 def _choose_grids(
     request: HyperparameterTuningOptions,
     scenarios: Mapping[str, Scenario],
@@ -352,6 +368,7 @@ def _choose_grids(
     """Return each method's keys with their starting values, and by (method, key) why the others are not tuned."""
     grids: dict[str, CandidateValues] = {}
     skip_reasons: dict[tuple[str, str], str] = {}
+    ignoring: dict[str, bool] = {}
     for label, scenario in scenarios.items():
         grid: dict[str, tuple[Any, ...]] = {}
         for key, values in {**request.default_axes, **request.axes_by_label.get(label, request.axes)}.items():
@@ -368,6 +385,8 @@ def _choose_grids(
                 skip_reasons[label, key] = f"the entry sets {what} explicitly"
             elif replace_key_aliases(key) in map(replace_key_aliases, setting_keys):
                 skip_reasons[label, key] = FIXED_BY_SETTING
+            elif key == "client.lr" and _ignores_rate(scenario, ignoring):
+                skip_reasons[label, key] = "the Flower app ignores it"
             elif values:
                 grid[key] = _reject_duplicates(request, key, values)
             elif is_momentum:

@@ -256,6 +256,7 @@ class TuningProgress:
         summary = GridSearchResults(
             metric=self.metric,
             validation_fraction=grid.validation_fraction,
+            validation_source="test" if grid.uses_test_reserve else "training",
             axes=grid.tuned_axes,
             seeds=grid.seeds[: max((len(point.results) for point in tried), default=grid.request.num_seeds)],
             grid_points=tuple(tried),
