@@ -61,6 +61,7 @@ nav:
       - quickstart.md
       - start/compare-strategies.md
       - start/plan-a-deployment.md
+      - start/improve-a-flower-app.md
       - start/test-your-method.md
       - start/compare-from-python.md
   - concepts.md

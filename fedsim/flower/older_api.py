@@ -15,11 +15,12 @@ from fedsim.flower.replies import InvalidReplyError
 from fedsim.flower_private import having_task_identity
 
 if TYPE_CHECKING:
-    from flwr.server import ClientManager
     from flwr.serverapp import Grid
 
     from fedsim.flower.rounds import DeployedStrategy
 
+ClientManager = Any
+"""The older API's registry of connected clients."""
 Instructions = list[tuple[Any, Any]]
 """Pairs of a client's proxy and what it gets or has returned."""
 

@@ -14,11 +14,11 @@ from fedsim.scenario.yaml_tree import find_yaml_node_at_path
 _LR = ("client", "lr")
 
 
-def adopt_app_rate(client: LocalTrainingConfig, raw: RawScenario) -> LocalTrainingConfig:
+def adopt_app_rate(client: LocalTrainingConfig, folder: str, raw: RawScenario) -> LocalTrainingConfig:
     """Return the section with the rate in `lr` alone. The app's own value is the default."""
     if client.app is None or "lr" in client.train_config or raw.tree is None:
         return client
-    options = {**read_flower_project(resolve_path(client.app, raw.folder)).options, **client.run_config}
+    options = {**read_flower_project(resolve_path(client.app, folder)).options, **client.run_config}
     if (name := find_learning_rate_option(options)) is None:
         return client
     others = {key: value for key, value in client.run_config.items() if key != name}

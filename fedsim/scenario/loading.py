@@ -415,7 +415,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         history=replace(history, unset_variables=unset_variables),
     )
     if "client" in valid:
-        valid["client"] = adopt_app_rate(valid["client"], raw)
+        valid["client"] = adopt_app_rate(valid["client"], str(valid["folder"]), raw)
     return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
 
 

@@ -108,6 +108,13 @@ def test_plan(walk, follow):
         assert sorted(costs.virtual_s / costs.rounds) == [300, 7200]
 
 
+def test_flower(walk, follow):
+    shutil.copytree(ROOT / "examples/flower_client/app", "app", ignore=shutil.ignore_patterns("__pycache__"))
+    short = "--parallel 1 --seeds 2 --set rounds=2 --set tune.budget=2 --set client.run_config.batch-size=500"
+    walk.check(follow(walk.page, **({} if walk.is_whole else {"compare": short})))
+    assert "fedsim.flower.strategy" in Path("study/comparison.html").read_text()
+
+
 def test_method(walk, follow, request):
     shortened = {}
     if not walk.is_whole:

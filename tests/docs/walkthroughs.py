@@ -29,6 +29,7 @@ PAGES = {
     "quickstart": "docs/quickstart.md",
     "paper": "docs/start/compare-strategies.md",
     "plan": "docs/start/plan-a-deployment.md",
+    "flower": "docs/start/improve-a-flower-app.md",
     "method": "docs/start/test-your-method.md",
     "notebook": "docs/start/compare-from-python.md",
 }

@@ -242,16 +242,14 @@ def test_missing_app_and_unsupported_options_are_rejected(tmp_path: Path) -> Non
         from_dict({**base, "client": {"app": "."}}, folder=str(tmp_path))
     with pytest.raises(ScenarioError, match=r"client\.run_config\.epochs: .*num-server"):
         from_dict({**base, "client": {"app": str(EXAMPLE / "app"), "run_config": {"epochs": 2}}})
-    rate = ".*client.run_config.learning-rate"
-    for key, value, text in (
-        ("momentum", 0.9, ".*client.run_config"),
-        ("batch_size", 2, ".*client.run_config"),
-        ("lr", 0.5, rate),
-        ("lr_decay", 0.9, rate),
-        ("schedule", {"kind": "inverse_sqrt"}, rate),
+    for keys, text in (
+        ({"momentum": 0.9}, "momentum: .*client.run_config"),
+        ({"batch_size": 2}, "batch_size: .*client.run_config"),
+        ({"lr": 0.5, "run_config": {"learning-rate": 0.2}}, "lr: .*client.run_config.learning-rate"),
+        ({"lr_decay": 0.9, "train_config": {"lr": 0.2}}, "lr_decay: .*client.train_config.lr"),
     ):
-        with pytest.raises(ScenarioError, match=rf"client.{key}: {text}"):
-            from_dict({**base, "client": {"app": str(EXAMPLE / "app"), key: value}})
+        with pytest.raises(ScenarioError, match=rf"client.{text}"):
+            from_dict({**base, "client": {"app": str(EXAMPLE / "app"), **keys}})
     with pytest.raises(ScenarioError, match=r"gossip .*client\.app"):
         from_dict({**base, "client": {"app": str(EXAMPLE / "app")}, "strategy": {"name": "gossip", "tracking": True}})
 

@@ -288,3 +288,104 @@ def test_example_script_records_a_deployment_that_replays(example):
     subprocess.run([sys.executable, example / "deploy.py"], check=True)
     assert len(read_cohorts(example / "runs" / "deployed")) == 6
     assert_replay_gives_the_model(example, "deployed")
+
+
+OPEN_CLIENTS = {
+    "newer": """
+import sys
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+app = ClientApp()
+
+@app.train()
+def train(message, context):
+    assert "fedsim" not in sys.modules
+    client, (x,) = context.node_config["partition-id"], message.content["arrays"].to_numpy_ndarrays()
+    content = {"arrays": ArrayRecord([x - (x - (client + 1)) / 4]), "metrics": MetricRecord({"num-examples": 1})}
+    return Message(RecordDict({**content, "who": ConfigRecord({"client-id": str(client)})}), reply_to=message)
+""",
+    "older": """
+import sys
+from flwr.client import ClientApp, NumPyClient
+
+class Phone(NumPyClient):
+    def fit(self, parameters, config):
+        assert "fedsim" not in sys.modules
+        return [parameters[0] - (parameters[0] - (self.client + 1)) / 4], 1, {"client-id": str(self.client)}
+
+def client_fn(context):
+    Phone.client = context.node_config["partition-id"]
+    return Phone().to_client()
+
+app = ClientApp(client_fn=client_fn)
+""",
+}
+OPEN_SERVER = """
+import os, pathlib, time
+import numpy as np
+from flwr.app import ArrayRecord
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerApp, ServerAppComponents, ServerConfig
+import fedsim.flower
+
+def create(context, is_older):
+    folder = pathlib.Path(context.run_config["out"])
+    (folder / "pid").write_text(str(os.getpid()))
+
+    def wait(round, *_):
+        (folder / f"trained-{round}").touch()
+        while not (folder / f"allow-{round}").exists():
+            time.sleep(0.2)
+
+    older = dict(num_rounds=4, evaluate_fn=wait, initial_parameters=ndarrays_to_parameters([np.zeros(1, "f")]))
+    options = dict(min_available_nodes=1, fraction_evaluate=0.0, buffers=[], out=folder / "deployed")
+    return fedsim.flower.strategy("fedstale_recent", **options, **(older if is_older else {})), wait
+
+def server_fn(context):
+    return ServerAppComponents(strategy=create(context, True)[0], config=ServerConfig(4, round_timeout=40))
+
+app = ServerApp(server_fn=server_fn if IS_OLDER else None)
+if not IS_OLDER:
+    @app.main()
+    def main(grid, context):
+        strategy, wait = create(context, False)
+        strategy.start(grid, ArrayRecord([np.zeros(1, "f")]), 4, 40, evaluate_fn=wait)
+"""
+
+
+@pytest.mark.parametrize("api", OPEN_CLIENTS)
+def test_unannounced_nodes_join_and_leave_an_open_fleet_whose_server_restarts(api, example):
+    script, runs = SimpleNamespace(**runpy.run_path(str(example / "deploy.py"))), example / "runs"
+    (example / "app" / "regression" / "client_app.py").write_text(OPEN_CLIENTS[api])
+    (example / "app" / "regression" / "server_app.py").write_text(OPEN_SERVER.replace("IS_OLDER", str(api == "older")))
+
+    def allow(round):
+        (runs / f"allow-{round}").touch()
+
+    with build_patient_federation(script, runs / "flower") as federation:
+        federation.start_superlink()
+        first = federation.start_supernode(0)
+        allow(0)
+        run = federation.submit(example / "app", {"out": str(runs)})
+        script.wait_until((runs / "trained-1").exists, run)
+        federation.start_supernode(1)
+        allow(1)
+        script.wait_until((runs / "trained-2").exists, run)
+        os.kill(int((runs / "pid").read_text()), signal.SIGKILL)
+        first.terminate()
+        first.wait()
+        for round in (2, 3, 4):
+            allow(round)
+        federation.submit(example / "app", {"out": str(runs)}).wait()
+    with np.load(runs / "deployed/schedule.npz") as record:
+        assert (record["identities"].tolist(), int(record["rounds"])) == (["0", "1"], 4)
+    scenario = {
+        "extends": str(runs / "deployed/replay.yaml"),
+        "data": {"dataset": "quadratic", "centers": [[1.0], [2.0]]},
+        "model": {"name": "point", "init": [0.0]},
+        "client": {"lr": 0.25, "local_steps": 1},
+    }
+    with np.load(runs / "deployed/params.npz") as deployed:
+        (simulated,) = fedsim.run(scenario, out=example / "replay").client_params(0).values()
+        np.testing.assert_allclose(simulated, deployed["0"], rtol=1e-6)

@@ -46,4 +46,5 @@ def test_report_has_a_working_call_for_each_tuned_method_that_can_be_deployed(tm
         assert waits.pop() == pytest.approx(600, abs=60)
         assert grid.received[-1].metadata.ttl == pytest.approx(1.1 * 240)
         rate = study.tuning.best_settings_by_method[label].values["client.lr"]
-        assert all(text in code for text in (f"lr: {rate}\n", "local_steps: 2", "momentum: 0.5", "average_rounds=5"))
+        assert grid.received[-1].content["config"]["lr"] == rate
+        assert all(text in code for text in ("local_steps: 2", "momentum: 0.5", "average_rounds=5"))

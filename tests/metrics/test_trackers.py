@@ -42,9 +42,8 @@ def _offline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Turn off both packages' telemetry and error reports."""
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
-    for name in mlflow._CLIENT_DEFAULTS:
-        monkeypatch.setenv(name, "")  # so that the test's end removes what the sink sets
-        del os.environ[name]
+    for name in mlflow._ClientSettings.VARIABLES:
+        monkeypatch.delenv(name, raising=False)
 
 
 @pytest.fixture(scope="module")

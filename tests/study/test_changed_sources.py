@@ -255,8 +255,8 @@ def test_a_warm_start_on_lazy_data_needs_the_same_examples_or_the_key(monkeypatc
     fedsim.run(SCENARIO | LAZY, out="source")
     assert "unchecked" not in start("source", seed=1, data__clients=3)
     with monkeypatch.context() as patch:
-        patch.setattr(outputs, "LONGEST_PASS_OF_RUN", 10)
-        fedsim.run(SCENARIO | LAZY, out="unknown")
+        patch.setattr(outputs, "SHORT_PASS", 10)
+        fedsim.run(SCENARIO | LAZY, out="unknown", client__batch_size=1)
     with pytest.raises(fedsim.ScenarioError, match=r"model\.init"):
         start("unknown")
     draw_rows(110)

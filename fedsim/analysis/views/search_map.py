@@ -12,6 +12,7 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.search_maps import MapAxis, MapCell, SearchMap
 from fedsim.analysis.views.chart import Tile, TileMap, label_positions
 from fedsim.analysis.views.table import format_hyperparameter_value, format_settings
+from fedsim.core.addresses import hide_option
 from fedsim.metrics.metric import Metric
 
 Values = Mapping[str, Any]
@@ -68,7 +69,10 @@ def map_search(name: str, tuning: Tuning | None, label: str, pending: Mapping[st
         place = locate(values)
         cell = cells.get(place) or MapCell(*place, format_settings(values))
         cells[place] = replace(cell, pending=(*cell.pending, folder))
-    axes = [MapAxis(key, tuple(map(_format_tick, own))) for key, own in zip(keys, ticks, strict=True)]
+    axes = [
+        MapAxis(key, tuple(_format_tick(hide_option(key, tick)) for tick in own))
+        for key, own in zip(keys, ticks, strict=True)
+    ]
     x, y, *_ = (*axes, MapAxis(), MapAxis())
     search = SearchMap(name, 0, 0, x=x, y=y, cells=tuple(cells.values()))
     if tuning is None or not ranked or not ranked[0].has_score:

@@ -27,8 +27,8 @@ from fedsim.scenario.plugins import find_plugins
 
 DATA_HASH_KEY: Final = "data_sha256"
 """The key in the summary."""
-LONGEST_PASS_OF_RUN = 100_000
-"""The most examples that a single run reads for a digest. A short run on a large dataset must stay short."""
+SHORT_PASS = 1000
+"""Any run may read this many examples for a digest."""
 LONGEST_PASS_OF_STUDY = 100_000_000
 """Only generated populations are larger."""
 _BLOCK = 64

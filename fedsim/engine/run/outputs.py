@@ -12,7 +12,7 @@ from fedsim.core.run_files import (
     SPOOL_FILE,
 )
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.run.data_hash import LONGEST_PASS_OF_RUN, LONGEST_PASS_OF_STUDY, DataHasher, Digests, is_same_data
+from fedsim.engine.run.data_hash import LONGEST_PASS_OF_STUDY, SHORT_PASS, DataHasher, Digests, is_same_data
 from fedsim.engine.run.frozen_weights import hash_frozen_weights
 from fedsim.engine.run.run_description import (
     build_run_started_event,
@@ -123,7 +123,7 @@ class RunOutputs:
 
         record = read_json(self._folder.path / METADATA_FILE)
         if not record:
-            return {**self.sources, **digest(LONGEST_PASS_OF_RUN)}
+            return {**self.sources, **digest(max(SHORT_PASS, _count_planned_examples(experiment)))}
         stored: Mapping[str, Any] = record.get(SOURCES_KEY) or {}
         if "pool" not in stored or is_same_data(stored, digest(LONGEST_PASS_OF_STUDY)):
             return stored
@@ -202,3 +202,13 @@ class RunOutputs:
             for event in missing:
                 self.recorder.emit(event)
         return None if missing is None else len(missing)
+
+
+def _count_planned_examples(experiment: Experiment) -> int:
+    """Estimate what training reads. A digest may read as much, so that a short run on large data stays short."""
+    population = experiment.population
+    if population.steps is None:
+        return 0
+    examples = population.steps * experiment.scenario.client.examples_per_step
+    shares = 1.0 if population.probabilities is None else population.probabilities
+    return min(LONGEST_PASS_OF_STUDY, int(experiment.scenario.rounds * (shares * examples).sum()))
