@@ -67,7 +67,8 @@ def test_a_restarted_server_and_the_replay_give_the_same_model(rule):
     keys = {"data": data, "model": {"name": "point", "init": [0.0] * 3}, "client": {"lr": 0.25, "local_steps": 1}}
     replay = {"extends": "out/replay.yaml", "engine": {"kind": "serial"}, "checkpoint": {"every": 1}, **keys}
     fedsim.run(replay, rounds=3, out="replay")
-    np.testing.assert_allclose(fedsim.resume("replay", rounds=6).client_params(0)["x"], whole, rtol=1e-6)
+    (simulated,) = fedsim.resume("replay", rounds=6).client_params(0).values()
+    np.testing.assert_allclose(simulated, whole, rtol=1e-6)
     assert main(["table", "out"]) == main(["participation", "out", "--out", "plots"]) == 0
 
 
