@@ -71,7 +71,7 @@ def restoring_task_identity() -> Iterator[None]:
 @contextmanager
 def having_task_identity() -> Iterator[None]:
     """Let a block create messages where Flower's runtime has set no identity, as in `start_server`."""
-    if TaskIdentity._run_id is not None:
+    if vars(TaskIdentity)["_run_id"] is not None:
         yield
         return
     with restoring_task_identity():

@@ -47,8 +47,11 @@ def create_interval_estimator(num_clients: int) -> IntervalEstimatorState:
 def resize_interval_estimator(intervals: IntervalEstimatorState, num_clients: int) -> IntervalEstimatorState:
     """Return the estimate for the first `num_clients` clients. New ones start as in round 1."""
     new = create_interval_estimator(max(0, num_clients - len(intervals.weight)))
-    pairs = (intervals.closed, new.closed), (intervals.open, new.open), (intervals.weight, new.weight)
-    return IntervalEstimatorState(*(np.append(old[:num_clients], added) for old, added in pairs))
+    return IntervalEstimatorState(
+        np.append(intervals.closed[:num_clients], new.closed),
+        np.append(intervals.open[:num_clients], new.open),
+        np.append(intervals.weight[:num_clients], new.weight),
+    )
 
 
 def update_interval_estimator(

@@ -99,7 +99,7 @@ class OpenDeployment(Deployment):
 class OpenFleetStrategy(ServerAppStrategy):
     """What `fedsim.flower.strategy` returns without `num_clients`."""
 
-    _deployment_type = OpenDeployment
+    _deployment_type: type[Deployment] = OpenDeployment
 
     def _initialize(self, arrays: ArrayRecord) -> ArrayRecord:
         self._owners: list[str] = []

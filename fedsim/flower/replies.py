@@ -37,7 +37,8 @@ def read_identity(content: RecordDict) -> tuple[str, str] | None:
     """Return the key and the value by which a reply names its client, through the mod or by itself."""
     if "identity" in (record := content.config_records.get(RECORD, ConfigRecord())):
         return str(record.get("key")), str(record["identity"])
-    for entries in (*content.config_records.values(), *content.metric_records.values()):
+    records: list[Mapping[str, Any]] = [*content.config_records.values(), *content.metric_records.values()]
+    for entries in records:
         if CLIENT_ID_KEY in entries:
             return CLIENT_ID_KEY, str(entries[CLIENT_ID_KEY])
     return None

@@ -71,7 +71,7 @@ class DeployedStrategy(Strategy):
     _stored: ClientFiles
     _exchange: Exchange
     _cohort: Ids
-    _deployment_type = Deployment
+    _deployment_type: type[Deployment] = Deployment
 
     def __init__(
         self,

@@ -33,5 +33,5 @@ def schema(
     if out is None:
         typer.echo(text, nl=False)
     else:
-        write_named_output(out, text.encode())
+        write_named_output(Path(out), text.encode())
         typer.echo(f"wrote {out}")

@@ -108,7 +108,9 @@ def carry_state_over(
 
 def _create_initial_state(experiment: Experiment) -> RunState[Any]:
     environment = experiment.create_participation_simulator()
-    loop = create_training_loop(experiment, environment, None, check_folder=None, **dict.fromkeys(_TRAINING_ONLY))
+    loop = create_training_loop(
+        experiment, environment, None, "cpu", check_folder=None, **dict.fromkeys(_TRAINING_ONLY)
+    )
     loop.features = tuple(list_features(loop, (), Callbacks()))
     return loop.create_initial_state()
 

@@ -38,7 +38,7 @@ def ignores_rate(scenario: Scenario) -> bool:
     for rate in (scenario.client.lr, scenario.client.lr / 2):
         trainer = _build_trainer(scenario, data, rate)
         deltas.append(np.array(trainer.train(trainer.create_initial_model(), np.array([0]), 1).deltas))
-    return bool(deltas[0].any()) and np.array_equal(*deltas)
+    return bool(deltas[0].any()) and np.array_equal(deltas[0], deltas[1])
 
 
 def _build_trainer(scenario: Scenario, data: ClientData, rate: float) -> Trainer:
