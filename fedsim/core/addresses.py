@@ -22,13 +22,13 @@ _PORT_AND_PATH = re.compile(r"://[^\s:/]*:\d+/")
 _TOKEN_AS_USER = re.compile(r"(https?://)[^\s:/?@]++@(?![^\s/?@]*+@)")
 # The quote that closes a string of YAML or JSON is no part of the password.
 _IN_QUERY = re.compile(
-    r"([?&][\w-]{0,40}(?:password|passwd|token|secret|(?:api|access|secret)[_-]?key|signature)=|[?&](?:sig|pwd)=)"
+    r"([?&][\w-]{0,40}(?:password|passwd|token|secret|(?:api|access|secret)[_-]?key|signature)=|[?&](?:sig|pwd|odbc_connect)=)"
     r"""[^\s&]*?(?=&|(?:["'][,}\]]{0,9})?(?:\s|$))""",
     re.IGNORECASE,
 )
 
 # A connection string has pairs, between spaces as in libpq's, or between semicolons as in ODBC's and Azure's.
-_PAIR_START = re.compile(r"\s*[\w ]{1,40}=")
+_PAIR_START = re.compile(r"\s*[\w ]{1,40}=|jdbc:")
 _IN_PAIRS = re.compile(
     r"((?:^|[\s;])(?:token|\w{0,20}(?:password|pwd|secret|signature|(?:account|access|api|auth)_?(?:key|token)))\s*=\s*)"
     r"""(?:'(?:\\.|[^'\\])*+'|"[^"]*+"|\{(?:[^}]|\}\})*+\}|.+?(?=\s+\w+\s*=|;\s*[\w ]{1,40}=|;?\s*$))""",
@@ -123,7 +123,7 @@ def is_address(value: object) -> bool:
 
 
 def _is_connection_string(text: str) -> bool:
-    return text.count("=") > 1 and _PAIR_START.match(text) is not None and _IN_PAIRS.search(text) is not None
+    return "=" in text and _PAIR_START.match(text) is not None and _IN_PAIRS.search(text) is not None
 
 
 def is_masked(value: object) -> bool:

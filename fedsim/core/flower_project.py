@@ -11,6 +11,8 @@ from typing import Any
 
 PROJECT_FILE = "pyproject.toml"
 IGNORED_FOLDERS = frozenset({"__pycache__", "node_modules", "build", "dist"})
+IGNORED_BY_APP = "the Flower app ignores it"
+"""Why `client.lr` is not tuned."""
 LR_OPTIONS = ("lr", "learning-rate", "learning_rate")
 """The app options that a ServerApp conventionally sends to its clients as `lr`."""
 Value = bool | int | float | str

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MetricRecord
 from flwr.common import EvaluateIns, FitIns, Parameters
 
+from fedsim.core import ScenarioError
 from fedsim.flower.older_messages import to_arguments, to_arrays, to_metrics, to_parameters, to_reply
 from fedsim.flower.replies import InvalidReplyError
 from fedsim.flower_private import having_task_identity
@@ -38,16 +40,14 @@ class OlderOptions:
 
 @dataclass
 class _Proxies:
-    """A grid of the connected clients. A client's node ID is the order in which it was first seen."""
+    """A grid of the connected clients. A client's node ID is a hash of its `cid`."""
 
     manager: ClientManager | None = None
-    numbers: dict[str, int] = field(default_factory=dict)
     by_node: dict[int, Any] = field(default_factory=dict)
 
     def get_node_ids(self) -> list[int]:
         assert self.manager is not None
-        proxies = sorted(dict(self.manager.all()).items())
-        self.by_node = {self.numbers.setdefault(cid, len(self.numbers) + 1): proxy for cid, proxy in proxies}
+        self.by_node = {_number(cid): proxy for cid, proxy in dict(self.manager.all()).items()}
         return list(self.by_node)
 
 
@@ -66,14 +66,27 @@ class OlderApi:
         self._sent: dict[int, Message] = {}
         self._server_metrics: MetricRecord | None = None
 
-    def evaluate(self, round: int, parameters: Parameters) -> tuple[float, dict[str, Any]] | None:
-        """Evaluate on the server. The loop calls this first, with the initial model."""
-        if round == 0 and self.options.num_rounds is not None:
+    def initialize_parameters(self) -> Parameters | None:
+        """Return the initial model, or that of a saved deployment. With None, the loop asks a client."""
+        if (parameters := self.options.initial_parameters) is not None:
+            self._open(parameters)
+        return to_parameters(self._strategy.pass_model_on(self._finished)) if self._finished else parameters
+
+    def _open(self, parameters: Parameters) -> None:
+        if self.options.num_rounds is not None:
             session = self._strategy.open_session(to_arrays(parameters), self.options.num_rounds, ConfigRecord())
             _, self._finished = self._session.enter_context(session)
             if self._finished == self.options.num_rounds:
                 self._session.close()
-        if self._finished and round <= self._finished:
+
+    def evaluate(self, round: int, parameters: Parameters) -> tuple[float, dict[str, Any]] | None:
+        """Evaluate on the server. The loop calls this first, with the initial model."""
+        if round == 0 and self.options.initial_parameters is None:
+            self._open(parameters)
+        # An app may save its model when it evaluates the last round.
+        if round == self._finished == self.options.num_rounds:
+            parameters = to_parameters(self._strategy.pass_model_on(round))
+        elif self._finished and round <= self._finished:
             return None
         metrics = None
         if self.options.evaluate_fn is not None:
@@ -91,6 +104,10 @@ class OlderApi:
     def configure_fit(self, round: int, parameters: Parameters, manager: ClientManager) -> Instructions:
         if round <= self._finished:
             return []
+        if round > (self.options.num_rounds or round):
+            raise ScenarioError(
+                f"num_rounds: is {self.options.num_rounds}, but the server runs more; give the same to both"
+            )
         is_restored = 0 < self._finished == round - 1
         arrays = self._strategy.pass_model_on(self._finished) if is_restored else to_arrays(parameters)
         config = _build_config(self.options.on_fit_config_fn, round)
@@ -142,11 +159,15 @@ class OlderApi:
 
     def _list_replies(self, results: Sequence[tuple[Any, Any]]) -> Iterator[Message]:
         for proxy, result in results:
-            sent = self._sent[self._proxies.numbers[proxy.cid]]
+            sent = self._sent[_number(proxy.cid)]
             try:
                 yield Message(to_reply(result, sent.content.array_records["arrays"]), reply_to=sent)
             except InvalidReplyError as error:
                 yield Message(Error(0, str(error)), reply_to=sent)
+
+
+def _number(cid: str) -> int:
+    return int.from_bytes(sha256(cid.encode()).digest()[:7]) + 1
 
 
 def _build_config(function: Callable[[int], dict[str, Any]] | None, round: int) -> ConfigRecord:

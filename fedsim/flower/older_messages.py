@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from numbers import Integral, Real
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
@@ -46,7 +47,8 @@ def to_arguments(content: RecordDict) -> tuple[Parameters, dict[str, Any]]:
 
 def to_metrics(metrics: Mapping[str, Any]) -> MetricRecord:
     """Keep the numbers."""
-    return MetricRecord({name: 1 * value for name, value in metrics.items() if isinstance(value, int | float)})
+    numbers = {name: value for name, value in metrics.items() if isinstance(value, Real)}
+    return MetricRecord({name: int(one) if isinstance(one, Integral) else float(one) for name, one in numbers.items()})
 
 
 def to_reply(result: FitRes | EvaluateRes, names: Iterable[str]) -> RecordDict:

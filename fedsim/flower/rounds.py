@@ -34,6 +34,7 @@ from fedsim.flower.mod import ANYONE, PARTITION_KEY, RECORD
 from fedsim.flower.older_api import OlderApi, OlderOptions
 from fedsim.flower.older_messages import MISSING_RECORD, pack_for_older_client, unpack_reply
 from fedsim.flower.replies import (
+    CLIENT_ID_KEY,
     NUM_EXAMPLES_KEY,
     ClientUpdate,
     InvalidReplyError,
@@ -427,6 +428,13 @@ class DeployedStrategy(Strategy):
     def _note_answer(self, node: int, identity: tuple[str, str] | None) -> None:
         if identity is not None and not isinstance(self._exchange.grid, FlowerGridWithFixedNodes):
             self._roster.identify(node, *identity)
+            # The node has trained in a guessed place. If nobody can be asked instead, its update counts in its own.
+            if (
+                identity[0] == CLIENT_ID_KEY
+                and self._send is None
+                and (place := self._roster.get_place(node)) is not None
+            ):
+                self._exchange.sampled.add(place)
         self._roster.record_answer(node)
 
     def _repeat_for_older_clients(self) -> None:
@@ -550,7 +558,7 @@ class DeployedStrategy(Strategy):
             self._reporter.notice(text, kind, client)
 
     def initialize_parameters(self, client_manager: Any) -> Any:
-        return self._older.options.initial_parameters
+        return self._older.initialize_parameters()
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         return self._older.configure_fit(server_round, parameters, client_manager)

@@ -26,7 +26,7 @@ def adopt_app_rate(client: LocalTrainingConfig, folder: str, raw: RawScenario) -
     order = _find_last_override(raw, _LR) - _find_last_override(raw, ("client", "run_config", name))
     if written is not None and (name not in client.run_config or order > 0):
         return replace(client, run_config=others)
-    if written is not None and order == 0 and client.lr not in (options[name], LocalTrainingConfig.lr):
+    if written is not None and order == 0 and client.lr != options[name]:
         text = f"client.run_config.{name} also sets the app's learning rate; remove one of them"
         raise ScenarioError([build_error_at_location(written.location, "client.lr", text)])
     return replace(client, lr=float(options[name]), run_config=others)

@@ -9,7 +9,7 @@ from flwr.server import Server, SimpleClientManager
 from flwr.server.client_proxy import ClientProxy
 
 import fedsim.flower
-from tests.flower.superlink import SIZES, SuperLink, descend
+from tests.flower.superlink import SIZES, SuperLink, descend, read_cohorts
 
 START = np.zeros(3, np.float32)
 OPTIONS = {"weights": "examples", "buffers": [], "average_rounds": 2, "client": {"lr": 0.5}}
@@ -42,7 +42,7 @@ def run_older_loop(rounds, **options):
     for number in range(3):
         manager.register(Proxy(str(number)))
     options |= {"initial_parameters": ndarrays_to_parameters([START]), "num_rounds": rounds}
-    options["evaluate_fn"] = lambda round, arrays, config: (arrays[0].sum(), {})
+    options["evaluate_fn"] = lambda round, arrays, config: (arrays[0].sum(), {"first": arrays[0][0]})
     server = Server(client_manager=manager, strategy=fedsim.flower.strategy("fedstale_recent", **OPTIONS, **options))
     history, _ = server.fit(rounds, None)
     return parameters_to_ndarrays(server.parameters)[0], history
@@ -82,3 +82,16 @@ def test_the_older_loop_continues_a_saved_deployment(tmp_path):
     assert model.tobytes() == run_older_loop(4)[0].tobytes()
     assert [round for round, _ in history.losses_centralized] == [3, 4]
     assert fedsim.load(tmp_path / "out")["round"].max() == 4
+    again, history = run_older_loop(4, out=tmp_path / "out")
+    assert again.tobytes() == model.tobytes()
+    assert history.metrics_centralized["first"] == [(4, model[0])]
+
+
+@pytest.mark.slow
+def test_a_closed_fleet_counts_each_client_that_names_itself(tmp_path):
+    select = {"kind": "full", "select": {"size": 2}}
+    names = [f"phone {number}" for number in range(3)]
+    for order in (names, names[::-1]):
+        out = tmp_path / order[0]
+        run_older_loop(3, num_clients=3, identities=order, participation=select, out=out)
+        assert list(map(len, read_cohorts(out))) == [2, 2, 2]

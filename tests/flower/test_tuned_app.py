@@ -133,6 +133,7 @@ def test_an_ignored_rate_is_not_tuned(write_app):
     write_app("0.3")
     study = fedsim.compare(SCENARIO | {"tune": {"until": 0.01, "budget": 2}}, ["fedavg"], 1, parallel=1, out="study")
     assert {key for point in study.tuning.grid_points for key in point.values} == {"strategy.server_lr"}
+    assert "client={" not in Path("study/comparison.html").read_text()
 
 
 def test_the_simulated_time_asks_for_the_apps_steps():

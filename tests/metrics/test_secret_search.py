@@ -149,6 +149,9 @@ def test_wandb_does_not_get_the_command_line():
     [
         *[*SECRETS.values()][1:],
         f"password={MARK} host=db",
+        f"password={MARK}",
+        f"jdbc:sqlserver://db;user=me;password={MARK};",
+        f"mssql+pyodbc:///?odbc_connect=UID%3Dme%3BPWD%3D{MARK}",
         f"host=db password = a;{MARK}",
         f"Server=db;User Id=me;Password=a {MARK};",
         f"Driver={{ODBC}};PWD={{a;b={MARK}}};UID=me",

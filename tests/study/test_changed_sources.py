@@ -12,6 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.core import Examples, ScenarioError
+from fedsim.core.errors import InputsChangedError
 from fedsim.engine.run import outputs
 from fedsim.engine.run.data_hash import DataHasher
 from fedsim.plugins.outside_imports import find_outside_imports
@@ -265,9 +266,13 @@ def test_a_warm_start_on_lazy_data_needs_the_same_examples_or_the_key(monkeypatc
     assert start("source", evaluate__on_training_examples=True)["unchecked"]
 
 
-def test_a_run_that_goes_on_with_other_data_has_no_digest():
+def test_a_run_does_not_go_on_with_other_data():
     rows = draw_rows(100)
     first = fedsim.run(SCENARIO, out="run", checkpoint__every=1).summary["data_sha256"]
     assert fedsim.resume("run", rounds=4).summary["data_sha256"] == first is not None
-    np.save("rows.npy", rows * [2, 1, 1])
-    assert fedsim.resume("run", rounds=5).summary["data_sha256"] is None
+    assert fedsim.branch("run", rounds=5, out="branch").summary["data_sha256"] == first
+    np.save("rows.npy", rows[::-1])
+    for go_on in (fedsim.resume, fedsim.branch):
+        with pytest.raises(InputsChangedError, match="other examples"):
+            go_on("run", rounds=6)
+    assert fedsim.open_run("run").summary["rounds"] == 4

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.core import LocalTrainingConfig, Rule, Strategy
 from fedsim.core.addresses import hide_address_password
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
+from fedsim.core.flower_project import IGNORED_BY_APP
 from fedsim.scenario import parse_yaml_text
 from fedsim.scenario.deployable import explain_undeployable
 from fedsim.scenario.serialization import map_addresses
@@ -20,6 +21,10 @@ if TYPE_CHECKING:
 _SIMULATED_SECTIONS = ("pooled", "personal", "privacy", "uplink")
 """A ServerApp would train another method without them."""
 _SIMULATED_CLIENT_KEYS = ("lane", "lane_bytes", "kernel", "timeout_s")
+_RATE_NOTE = (
+    "# The clients get their rate as `lr` in the message's config. If yours read it from",
+    "# the run configuration, set it there with `flwr run --run-config`.",
+)
 _TAGS = ("name", "kind")
 
 
@@ -31,8 +36,11 @@ def describe_deployments(comparison: ComparisonStatistics) -> dict[str, str]:
         run = next(iter(results.counted[label].values()), None)
         scenario = None if run is None else parse_yaml_text(run.row.scenario)
         rule = comparison.strategies[label]
+        sends_rate = (
+            comparison.tuning is None or comparison.tuning.skip_reasons.get((label, "client.lr")) != IGNORED_BY_APP
+        )
         if run is not None and scenario and _is_deployable(rule, scenario):
-            code[results.titles[label]] = _write_code(rule, scenario, run.row.summary["clients"])
+            code[results.titles[label]] = _write_code(rule, scenario, run.row.summary["clients"], sends_rate=sends_rate)
     return code
 
 
@@ -44,7 +52,7 @@ def _is_deployable(rule: Strategy, scenario: Mapping[str, Any]) -> bool:
     return selection["how"] in ("uniform", "oldest") and explain_undeployable(rule) is None
 
 
-def _write_code(rule: Strategy, scenario: Mapping[str, Any], num_clients: int) -> str:
+def _write_code(rule: Strategy, scenario: Mapping[str, Any], num_clients: int, *, sends_rate: bool) -> str:
     participation = scenario["participation"]
     selection = participation.get("select")
     if selection is None and participation["kind"] == "uniform":
@@ -61,7 +69,7 @@ def _write_code(rule: Strategy, scenario: Mapping[str, Any], num_clients: int) -
         "participation": {"kind": "full", "select": selection} if selection else {"kind": "full"},
         "round_s": next(_find_round_lengths(participation), None),
         "average_rounds": scenario["server"].get("average_rounds"),
-        "client": sent,
+        "client": sent if sends_rate or "train_config" in sent else None,
     }
     lines = [f"{key}={value!r}," for key, value in arguments.items() if value is not None]
     lines += [f"{key}={value!r}," for key, value in options.items()]
@@ -80,7 +88,8 @@ def _write_code(rule: Strategy, scenario: Mapping[str, Any], num_clients: int) -
             *(f"    {line}" for line in (f"{name!r},", *lines)),
             ")",
             f"result = strategy.start({start})",
-            "# Each ClientApp takes its rate from `lr` in the message's config, and trains with:",
+            *(_RATE_NOTE if sends_rate else ()),
+            "# Each ClientApp trains with:",
             *(f"#   {key}: {json.dumps(value)}" for key, value in own.items()),
             *(f"# Unlike the simulation, {text}." for text in _list_differences(rule, scenario)),
         ]

@@ -27,10 +27,12 @@ from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.round.early_stopping import maximizes_stop_metric
 from fedsim.engine.round.feature import RunState
 from fedsim.engine.run.continuation import require_same_jobs, require_same_reading
+from fedsim.engine.run.data_hash import DataHasher
 from fedsim.engine.run.folder import check_out_folder, create_run_folder, list_optional_files
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
+from fedsim.engine.run.outputs import require_same_data
 from fedsim.engine.run.run import Run, holding_run_folder
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.run.temporary_folder import temporary_run_folder
@@ -83,6 +85,7 @@ def execute_branch(
     _check_destinations(parent, scenario, out, overwrite=overwrite)
     before = parent.build_experiment(scenario.engine)
     require_same_reading(parent.run.metadata, before)
+    has_digests = bool(require_same_data(parent.folder, before))
     require_same_jobs(parent.run.metadata, before, parent.checkpoint)
     trained_by = continue_after(parent.run.metadata.trained_by, parent.round)
     if len(trained_by) > 1 and not sinks:
@@ -120,6 +123,8 @@ def execute_branch(
             session = RunSession(
                 experiment, folder, run, get_stop_signals(), is_new=False, sinks=sinks, mkl_branches=mkl_branches
             )
+            # The branch may score other parts of the data.
+            session.outputs.digests = DataHasher().digest(scenario, experiment.data) if has_digests else None
             session.inherited_events = _list_inherited_events(record, parent.round, run)
             _write_first_checkpoint(session, saved, state, has_changed=point.changed_after == point.round)
             session.check_machine_matches_checkpoint()

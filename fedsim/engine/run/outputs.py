@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fedsim.core.errors import InputsChangedError
 from fedsim.core.run_files import (
     METADATA_FILE,
     SPOOL_FILE,
@@ -116,19 +117,14 @@ class RunOutputs:
             folder.write_scenario(stored)
 
     def _describe_sources(self, experiment: Experiment) -> Mapping[str, Any]:
-        def digest(longest_pass: int) -> Digests:
-            if self.digests is not None:
-                return self.digests
-            return DataHasher(longest_pass).digest(experiment.scenario, experiment.data)
-
         record = read_json(self._folder.path / METADATA_FILE)
-        if not record:
-            return {**self.sources, **digest(max(SHORT_PASS, _count_planned_examples(experiment)))}
-        stored: Mapping[str, Any] = record.get(SOURCES_KEY) or {}
-        if "pool" not in stored or is_same_data(stored, digest(LONGEST_PASS_OF_STUDY)):
-            return stored
-        # The run goes on with other data, so no digest describes what it has seen.
-        return {key: value for key, value in stored.items() if key not in ("data", "pool")}
+        if record:
+            stored: Mapping[str, Any] = record.get(SOURCES_KEY) or {}
+            # If an earlier session has no digest, nobody knows what the run has seen.
+            return {**stored, **(self.digests or {})} if "pool" in stored else stored
+        hasher = DataHasher(max(SHORT_PASS, _count_planned_examples(experiment)))
+        digests = hasher.digest(experiment.scenario, experiment.data) if self.digests is None else self.digests
+        return {**self.sources, **digests}
 
     def write_metadata(self, experiment: Experiment) -> None:
         """Record what a resume must know, such as the kernel."""
@@ -202,6 +198,19 @@ class RunOutputs:
             for event in missing:
                 self.recorder.emit(event)
         return None if missing is None else len(missing)
+
+
+def require_same_data(folder: Path, experiment: Experiment, digests: Digests | None = None) -> Digests | None:
+    """Raise InputsChangedError if the run in a folder would go on with other examples. Return today's digests."""
+    stored = read_json(folder / METADATA_FILE).get(SOURCES_KEY) or {}
+    if "pool" not in stored:
+        return digests
+    if digests is None:
+        digests = DataHasher().digest(experiment.scenario, experiment.data)
+    if is_same_data(stored, digests) is False:
+        advice = "restore them, or start a new run with `fedsim run`"
+        raise InputsChangedError(f"{folder}: data.dataset: gives other examples than when the run began; {advice}")
+    return digests
 
 
 def _count_planned_examples(experiment: Experiment) -> int:

@@ -34,6 +34,7 @@ from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_cuda_if_requested
 from fedsim.engine.run.mkl_worker import adopt_stored_branch, call_in_worker, explain_missed_branch
 from fedsim.engine.run.node_count import choose_node_count
+from fedsim.engine.run.outputs import require_same_data
 from fedsim.engine.run.session import RunSession
 from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.engine.trained.warm_start import reject_leaks
@@ -577,6 +578,7 @@ def open_existing_run(
         with loading_saved_scenario(), previous.metadata.naming_its_release():
             experiment = build_experiment(scenario, data, previous.inputs, branch=previous.branch)
         require_same_reading(previous.metadata, experiment)
+        digests = require_same_data(folder.path, experiment, options.pop("digests", None))
         require_free_names(folder.path, folder.user_files, list_optional_files(experiment))
         frozen_warnings = check_frozen_weights(
             folder.path, previous.frozen_weights, experiment, "start a new run with `fedsim run`"
@@ -595,6 +597,7 @@ def open_existing_run(
             mkl_branches=mkl_branches,
             **options,
         )
+        session.outputs.digests = digests
         if isinstance(session.checkpoint_location, Path):
             remove_temporary_files(session.checkpoint_location)
         else:

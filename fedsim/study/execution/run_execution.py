@@ -584,6 +584,7 @@ class SequentialScenarioRunner:
         common: Any = {
             "signals": self._signals,
             "data": data,
+            "digests": self._digests,
             "ray": self._get_ray_session(scenario),
             "destination": final_folder,
         }
@@ -596,7 +597,6 @@ class SequentialScenarioRunner:
                         existing = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(existing, Run):
                         return existing
-                    existing.outputs.digests = self._digests
                     existing.data_warnings = self._data_texts
                     return Run.from_session(existing, (yield from existing.run_as_pausable_generator()))
             except NewerFormatError:
@@ -605,9 +605,7 @@ class SequentialScenarioRunner:
                 pass  # There is nothing to resume, so start from round 1.
         scenario = with_shared_results_database(scenario, folder)
         exists |= was_cut_off_at_start(folder)
-        with open_new_run(
-            scenario, out=folder, overwrite=exists, inputs=inputs, digests=self._digests, **common
-        ) as session:
+        with open_new_run(scenario, out=folder, overwrite=exists, inputs=inputs, **common) as session:
             record_in_memory_plugins(session.run_id, scenario)
             session.outputs.sources = describe_imports(scenario)
             session.data_warnings = self._data_texts

@@ -19,6 +19,7 @@ from fedsim.analysis.views.table import format_settings
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
 from fedsim.core.config.key_aliases import replace_key_aliases, resolve_field_name
+from fedsim.core.flower_project import IGNORED_BY_APP
 from fedsim.data.plugin import get_split_seed_key
 from fedsim.scenario import Scenario, hash_input_files, override
 from fedsim.scenario.checks.idle_options import explain_idle_option
@@ -386,7 +387,7 @@ def _choose_grids(
             elif replace_key_aliases(key) in map(replace_key_aliases, setting_keys):
                 skip_reasons[label, key] = FIXED_BY_SETTING
             elif key == "client.lr" and _ignores_rate(scenario, ignoring):
-                skip_reasons[label, key] = "the Flower app ignores it"
+                skip_reasons[label, key] = IGNORED_BY_APP
             elif values:
                 grid[key] = _reject_duplicates(request, key, values)
             elif is_momentum:
