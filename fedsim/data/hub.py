@@ -22,8 +22,7 @@ from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.arrays import Array, partition_arrays
-from fedsim.data.reading.dataframes import ColumnNames
+from fedsim.data.reading.arrays import Array, ColumnNames, partition_arrays
 from fedsim.data.reading.dataset_to_arrays import warn_if_decoded_dataset_is_large
 from fedsim.data.reading.normalization import Normalization, normalize_data
 from fedsim.plugins.dataset_cache import tracking_dataset_memory_use

@@ -14,7 +14,7 @@ import numpy as np
 from fedsim.core import FedsimError
 from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.data.lazy import Array, ExampleError, create_row_number_placeholders
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.arrays import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.dataset_to_arrays import (
     DatasetArrays,
     convert_custom_dataset_to_arrays,

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from zipfile import is_zipfile
 
 import numpy as np
-from annotated_types import Ge, Gt, Lt
+from annotated_types import Ge, Gt, Lt, MaxLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
@@ -32,6 +32,7 @@ from fedsim.data.reading.arrays import (
     partition_arrays,
 )
 from fedsim.data.reading.content_order import ExampleOrder, order_examples
+from fedsim.data.reading.likely_codes import reject_codes_in_arrays
 from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
 from fedsim.data.reading.npz_values import find_first_nonfinite, looks_like_pixels
@@ -83,6 +84,8 @@ class Npz(DatasetConfig):
     gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
     """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
     length of their overlap, or 0."""
+    missing_values: Annotated[tuple[float, ...], MaxLen(0)] | None = field(default=None, metadata=ADDED_LATER)
+    """`[]` says that a number such as -9999, which recurs far outside all others of its column, is a reading."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for conflicting options of an .npz dataset."""
@@ -200,6 +203,8 @@ class Npz(DatasetConfig):
             time_gap=(self.gap or 0) if self.split_by == "time" else None,
             is_series=self.layout in SERIES_LAYOUTS,
         )
+        if self.missing_values is None:
+            reject_codes_in_arrays(examples)
         if self.normalise is not None:
             reject_blurred_channels(examples["x"], self.layout)
         return normalize_data(

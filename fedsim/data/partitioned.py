@@ -35,8 +35,7 @@ class GivenArrays:
     has_added_axis : whether examples with two axes were taken for images, and got an axis of one channel.
     has_narrow_integers : whether the features are unscaled integers that became floats, because they are not int64.
     lacks_divisor : whether they are bytes without `divide_by`, which only tokens may be.
-    columns : the names of the features, if they came from a frame.
-    sorted_by : the frame's column of timestamps that its rows follow, and whether they rise.
+    columns : the names of the features, if they came from a Hugging Face dataset.
     """
 
     has_test_set: bool = False
@@ -44,7 +43,6 @@ class GivenArrays:
     has_narrow_integers: bool = False
     lacks_divisor: bool = False
     columns: tuple[str, ...] = ()
-    sorted_by: tuple[str, bool] | None = None
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,10 @@ from __future__ import annotations
 import inspect
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
-from typing import Annotated, Any
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, fields, make_dataclass, replace
+from typing import Annotated, Any, get_type_hints
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt, MinLen
@@ -23,6 +23,7 @@ from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
+from fedsim.data.frames import FRAME_KEYS, find_frames, load_frames, open_frames
 from fedsim.data.lazy import attach_lazy_example_reader
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, split_client_test_sets
 from fedsim.data.partitions import IID, AnyPartition
@@ -30,8 +31,14 @@ from fedsim.data.partitions.domains import find_domains
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
-from fedsim.data.reading.arrays import SERIES_LAYOUTS, ArrayLayout, convert_to_channels_first, partition_arrays
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.arrays import (
+    CLIENT_ID_ARRAY,
+    SERIES_LAYOUTS,
+    ArrayLayout,
+    ColumnNames,
+    convert_to_channels_first,
+    partition_arrays,
+)
 from fedsim.data.reading.dataset_to_arrays import (
     ARRAY_NAMES,
     DatasetArrays,
@@ -39,7 +46,9 @@ from fedsim.data.reading.dataset_to_arrays import (
     has_named_columns,
 )
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
+from fedsim.data.reading.likely_codes import reject_codes_in_arrays
 from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
+from fedsim.data.reading.table_options import FrameTable, TableOptions
 from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_client_data import SeededClientData
 from fedsim.data.time_split import SplitBy, find_split_problems
@@ -72,7 +81,11 @@ of the same name."""
 
 @dataclass(frozen=True, kw_only=True)
 class CustomData(DatasetConfig, ABC):
-    """The config of a custom dataset, whose examples come from user code and are partitioned by fedsim."""
+    """The config of a custom dataset, whose examples come from user code and are partitioned by fedsim.
+
+    A pandas frame also takes all keys of `dataset: table` that do not describe a file, unless its function has
+    `**kwargs`. For arrays, `missing_values: []` says that a number such as -9999 is a reading.
+    """
 
     dataset: str
     """The reference to the user's dataset function or class, such as `./data.py:load`."""
@@ -107,7 +120,7 @@ class CustomData(DatasetConfig, ABC):
     """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
-    be stored in order. It is the default for overlapping windows, and for a frame whose rows follow its timestamps."""
+    be stored in order. It is the default for overlapping windows. A frame is split as a table is."""
     gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
     """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
     length of their overlap, or 0."""
@@ -118,15 +131,77 @@ class CustomData(DatasetConfig, ABC):
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
         """Get the examples from the user's code and partition them."""
-        assert isinstance(self, PluginConfig), "the extension point creates all subclasses"
-        # A Dataset also runs user code while its items are read.
-        with running_user_code(str(self.plugin_ref.text), seed):
-            data = to_client_data(self, self.plugin_ref, self.call_user_code(seed, folder), seed)
-            empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
-        if len(empty_clients) and not is_loading_saved_scenario():
-            text = f"client {empty_clients[0]} has no examples to train on; leave it out"
-            raise ScenarioError(f"data.dataset: {_describe_dataset_plugin(self.plugin_ref)}: {text}")
-        return data
+        data = read_custom_data(self, seed, folder)
+        return load_frames(data, seed, folder, None, None) if isinstance(data, FrameTable) else data
+
+
+_WIDER_KEYS = ("label", "features", "normalise")
+_TABLE_KEYS = tuple(key for key in FRAME_KEYS if key not in {option.name for option in fields(CustomData)})
+_TABLE_TYPES = get_type_hints(TableOptions, include_extras=True)
+_CustomDataWithTableKeys = make_dataclass(
+    "_CustomDataWithTableKeys",
+    [
+        (key, _TABLE_TYPES[key], field(default=getattr(TableOptions, key), metadata=ADDED_LATER))
+        for key in (*_WIDER_KEYS, *_TABLE_KEYS)
+    ],
+    bases=(CustomData,),
+    frozen=True,
+    kw_only=True,
+)
+_CustomDataWithTableKeys.__module__ = __name__
+
+
+def read_custom_data(config: CustomData, seed: int, folder: str) -> ClientData | FrameTable:
+    """Call the user's code. Return its frames as a table that has yet to be split, or else its partitioned examples."""
+    assert isinstance(config, PluginConfig), "the extension point creates all subclasses"
+    plugin_ref = config.plugin_ref
+    # A Dataset also runs user code while its items are read.
+    with running_user_code(str(plugin_ref.text), seed):
+        returned = config.call_user_code(seed, folder)
+        with _naming_plugin(plugin_ref):
+            frames = None if get_builtin_data_option(config, "lazy") else find_frames(returned)
+            if frames is not None:
+                return open_frames(*frames, _list_frame_keys(config))
+        _reject_table_keys(config, plugin_ref)
+        data = to_client_data(config, plugin_ref, returned, seed)
+        empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
+    if len(empty_clients) and not is_loading_saved_scenario():
+        text = f"client {empty_clients[0]} has no examples to train on; leave it out"
+        raise ScenarioError(f"data.dataset: {_describe_dataset_plugin(plugin_ref)}: {text}")
+    return data
+
+
+def _list_frame_keys(config: CustomData) -> dict[str, Any]:
+    if get_builtin_data_option(config, "layout") is not None:
+        raise ScenarioError("data.layout: applies only to arrays of images or series, not to a frame; remove this key")
+    keys = {key: get_builtin_data_option(config, key) for key in FRAME_KEYS}
+    keys["test_split_seed"] = get_builtin_data_option(config, get_split_seed_key(config))
+    # A function that gets this key and returns no test set leaves the split to fedsim.
+    keys["split_by"] = config.split_by if config.split_by in ("random", "time") else None
+    return {key: value for key, value in keys.items() if value is not None}
+
+
+def _reject_table_keys(config: CustomData, plugin_ref: PluginRef) -> None:
+    values = {key: get_builtin_data_option(config, key) for key in (*_WIDER_KEYS, *_TABLE_KEYS)}
+    keys = [key for key in _TABLE_KEYS if values[key] not in (None, (), getattr(TableOptions, key))]
+    is_wider = isinstance(values["label"], tuple), values["features"] == "all", values["normalise"] == "client"
+    keys += [key for key, is_set in zip(_WIDER_KEYS, is_wider, strict=True) if is_set]
+    if keys:
+        problem = f"this value applies only to a table or a pandas frame, which {plugin_ref.text} is not"
+        raise ScenarioError(f"data.{keys[0]}: {problem}; remove the key, or give the data as a frame")
+
+
+@contextmanager
+def _naming_plugin(plugin_ref: PluginRef) -> Iterator[None]:
+    try:
+        yield
+    except InvalidPluginError as error:
+        location = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
+        raise ScenarioError(f"data.dataset: {plugin_ref.text}: {location}{error}") from error
+    except ScenarioError as error:
+        if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
+            raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
+        raise
 
 
 def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, seed: int) -> ClientData:
@@ -149,7 +224,7 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
         columns = replace(columns, client=client_column)
     from fedsim.data.lazy_datasets import prepare_datasets_for_lazy_loading
 
-    try:
+    with _naming_plugin(plugin_ref):
         if get_builtin_data_option(config, "lazy"):
             rows, reader = prepare_datasets_for_lazy_loading(
                 returned, columns, client_column, f"data.dataset: {source}"
@@ -168,20 +243,15 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
         layout = get_builtin_data_option(config, "layout")
         examples = replace(examples, arrays=convert_to_channels_first(examples.arrays, layout))
         partitioned = _partition_examples(config, source, examples, seed, is_series=layout in SERIES_LAYOUTS)
+        if getattr(config, "missing_values", None) is None:
+            reject_codes_in_arrays(examples.arrays)
         if config.normalise is not None:
             reject_blurred_channels(examples.arrays["x"], layout, examples.feature_names)
         return normalize_data(partitioned, config.normalise, layout)
-    except InvalidPluginError as error:
-        location = "" if plugin_ref.location == str(plugin_ref.text) else f"{plugin_ref.location}: "
-        raise ScenarioError(f"data.dataset: {plugin_ref.text}: {location}{error}") from error
-    except ScenarioError as error:
-        if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
-            raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
-        raise
 
 
 def _leave_out_revealing_columns(examples: DatasetArrays, label: str | None) -> DatasetArrays:
-    """Treat a frame's row IDs and the other columns of its label as those of a table."""
+    """Treat a Hugging Face dataset's row IDs and the other columns of its label as those of a table."""
     from fedsim.data.reading.revealed_labels import describe_left_out, find_revealing_columns
 
     x = examples.arrays["x"]
@@ -307,7 +377,7 @@ def _partition_examples(
     config: CustomData, source: str, examples: DatasetArrays, seed: int, *, is_series: bool = False
 ) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
-    arrays = dict(examples.arrays) if examples.is_regression else drop_masked_labels(examples.arrays)
+    arrays = drop_masked_labels(examples.arrays)
     partition = config.partition
     by_domain = find_domains(partition)
     if by_domain is not None:
@@ -340,13 +410,11 @@ def _partition_examples(
         # Measured statistics give the same result for any divisor, so bytes need none.
         divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
         seed=seed,
-        is_regression=examples.is_regression,
         allow_token_ids=config.normalise is None and not is_series,
         class_names=examples.class_names,
         time_gap=gap if split_by == "time" else None,
         is_series=is_series,
         columns=examples.feature_names,
-        sorted_by=examples.sorted_by,
     )
     if test_mask is not None:
         return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
@@ -422,10 +490,10 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         extension_point,
         plugin_ref,
         "dataset",
-        _CustomDataWithKwargs if not is_data and accepts_var_kwargs(target) else CustomData,
+        _CustomDataWithKwargs if not is_data and accepts_var_kwargs(target) else _CustomDataWithTableKeys,
         options=options,
         methods={"call_user_code": call_user_code},
-        replaceable_keys=OVERRIDABLE_KEYS,
+        replaceable_keys=(*OVERRIDABLE_KEYS, *_TABLE_KEYS),
     )
 
 

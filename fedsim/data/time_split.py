@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
@@ -22,6 +22,9 @@ from fedsim.data.partitions.indices import find_indices
 log = logging.getLogger(__name__)
 
 SplitBy = Literal["random", "time"] | None
+
+_MAX_CLASS_SHIFT = 0.2
+"""The total variation distance between the training and the held-out classes that is tolerated beyond chance."""
 
 
 class LeakError(ScenarioError):
@@ -68,6 +71,30 @@ class TimeSplit:
                 "smaller fraction, or choose another partition"
             )
         return is_train, from_end <= sizes[recordings]
+
+
+def compare_held_out_labels(y: Any, rows: Ints, held_out: Any, num_classes: int) -> str | None:
+    """Say how the held-out labels differ from the training labels `y[rows]`, if by much. Only single labels count.
+
+    >>> compare_held_out_labels(np.arange(100) % 2, np.arange(100), np.zeros(50, int), 2)
+    'one class has 50% of the training labels and 100% of the held-out ones'
+    """
+    if not isinstance(y, np.ndarray) or y.ndim != 1:
+        return None
+    train = y[rows]
+    if not num_classes:
+        shift = abs(held_out.mean(dtype=np.float64) - train.mean(dtype=np.float64)) / (train.std() or np.inf)
+        if shift > 1 + 2 / np.sqrt(len(held_out)):
+            return (
+                f"the mean of the held-out labels lies {shift:.1f} standard deviations from that of the training ones"
+            )
+        return None
+    before, after = (np.bincount(part[part >= 0], minlength=num_classes) / len(part) for part in (train, held_out))
+    chance = np.sqrt(num_classes / len(held_out)) / 2
+    if np.abs(after - before).sum() / 2 <= _MAX_CLASS_SHIFT + chance:
+        return None
+    worst = np.abs(after - before).argmax()
+    return f"one class has {before[worst]:.0%} of the training labels and {after[worst]:.0%} of the held-out ones"
 
 
 def find_split_problems(split_by: SplitBy, gap: int | None, partition: Partition) -> Iterator[tuple[str, str]]:

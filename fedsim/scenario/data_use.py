@@ -11,7 +11,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.rng import Mask
 from fedsim.core.run_files import PREPROCESSING_FILE
 from fedsim.data.intended_use import IntendedUse, reading_for
-from fedsim.data.table import Table
+from fedsim.data.plugin import get_builtin_data_option
 from fedsim.participation.held_out_clients import draw_held_out_clients
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def reading_data_for(
 def read_earlier_ids(scenario: DataSections) -> dict[str, tuple[str, ...]]:
     """Return the IDs that the run in `model.init` has numbered, by column. Raise ScenarioError if they are lost."""
     weights = scenario.model.initial_weights_source
-    if weights is None or not (isinstance(scenario.data, Table) and scenario.data.ids):
+    if weights is None or not get_builtin_data_option(scenario.data, "ids"):
         return {}
     file = weights.inputs(scenario.folder)["file"][""].resolve()
     records = (folder / PREPROCESSING_FILE for folder in file.parents[:2])

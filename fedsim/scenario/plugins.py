@@ -13,7 +13,7 @@ from typing import Any
 from fedsim.core import Strategy
 from fedsim.core.config.serialization import PLAIN_TYPES
 from fedsim.core.errors import CapacityError, ScenarioError
-from fedsim.data.table import Table
+from fedsim.data.plugin import get_builtin_data_option
 from fedsim.metrics.catalog import IN_DEVIATIONS, MetricCatalog, build_catalog
 from fedsim.metrics.metric import Metric
 from fedsim.plugins.errors import InvalidPluginError, locate_error_in_user_code, wrap_user_error
@@ -42,7 +42,7 @@ def build_run_catalog(scenario: Scenario) -> MetricCatalog:
     files = [file for plugin in find_plugins(scenario).values() for file in _list_files(plugin)]
     other_files = [file for plugin in load_metric_plugins(scenario) for file in _list_files(plugin)]
     catalog = build_catalog(scenario.task, files, other_files)
-    if isinstance(scenario.data, Table) and scenario.data.scale_scores:
+    if get_builtin_data_option(scenario.data, "scale_scores"):
         return replace(catalog, unit_note=IN_DEVIATIONS)
     return catalog
 

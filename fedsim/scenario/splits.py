@@ -7,15 +7,16 @@ from dataclasses import replace
 from typing import Any
 
 from fedsim.core import ClientData
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
+from fedsim.data.frames import load_frames
 from fedsim.data.npz import Npz
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.indices import find_indices
-from fedsim.data.plugin import CustomData, get_builtin_data_option
+from fedsim.data.plugin import CustomData, read_custom_data
 from fedsim.data.reading.series_doubts import find_overlap
+from fedsim.data.reading.table_options import FrameTable, TableOptions
 from fedsim.data.reading.validation_set import replace_test_set_with_validation_set
-from fedsim.data.table import Table
-from fedsim.data.time_split import LeakError
+from fedsim.data.time_split import LeakError, compare_held_out_labels
 from fedsim.data.traits import DataConfig, read_data_traits
 from fedsim.scenario.data_use import DataSections, read_earlier_ids, reading_data_for
 
@@ -28,35 +29,46 @@ def load_split_data(scenario: DataSections) -> ClientData:
     """Return the data with their test or validation set. Raise LeakError if that set would leak."""
     ids = read_earlier_ids(scenario)
     with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.effective_data_seed, ids):
-        config = scenario.data
-        if isinstance(config, Table):
-            config = _follow_timestamps(scenario, config)
-        data = _load(scenario, config)
+        config: Any = scenario.data
+        opened = None
+        if isinstance(config, CustomData):
+            opened = read_custom_data(config, scenario.effective_data_seed, scenario.folder)
+        if isinstance(opened, FrameTable):
+            config = opened
+            opened = None
+        if isinstance(config, TableOptions) and (dated := _follow_dates(scenario, config)):
+            return _load_dated_table(scenario, dated)
+        data = _load(scenario, config) if opened is None else _hold_out_validation_set(scenario, opened)
         if keys := _separate_examples(scenario, config, data):
-            changed: Any = config
-            data = _load(scenario, replace(changed, **keys))
+            was_random = isinstance(data, Partitioned) and data.time_split is None
+            data = _load(scenario, replace(config, **keys))
+            if was_random:
+                _reject_other_labels(data, "the examples overlap", "`data.split_by: time`")
         return data
 
 
-def _load(scenario: DataSections, config: DataConfig) -> ClientData:
+def _load(scenario: DataSections, config: DataConfig | TableOptions) -> ClientData:
     seed = scenario.effective_data_seed
-    validation = scenario.validation
-    data: ClientData
-    if isinstance(config, Table):
-        from fedsim.data.reading.table_loading import load_table
-        from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
+    if not isinstance(config, TableOptions):
+        return _hold_out_validation_set(scenario, config.load(seed, scenario.folder))
+    from fedsim.data.reading.table_loading import load_table
+    from fedsim.data.reading.table_parsing import has_pooled_split, splits_by_time
 
-        # An ID that only validation rows have must count as unseen.
-        if splits_by_time(config) or has_pooled_split(config) or config.ids:
-            data = load_table(config, seed, scenario.folder, scenario.loss_target_kind, validation)
-            validation = None
-        else:
-            data = config.load(seed, scenario.folder, scenario.loss_target_kind)
-    else:
-        data = config.load(seed, scenario.folder)
+    load = load_frames if isinstance(config, FrameTable) else load_table
+    # An ID that only validation rows have must count as unseen.
+    if splits_by_time(config) or has_pooled_split(config) or config.ids:
+        data = load(config, seed, scenario.folder, scenario.loss_target_kind, scenario.validation)
+        data.check_shift()
+        return data
+    return _hold_out_validation_set(scenario, load(config, seed, scenario.folder, scenario.loss_target_kind, None))
+
+
+def _hold_out_validation_set(scenario: DataSections, data: ClientData) -> ClientData:
     if isinstance(data, Partitioned):
         data.check_shift()
-    return data if validation is None else replace_test_set_with_validation_set(data, validation, seed)
+    if scenario.validation is None:
+        return data
+    return replace_test_set_with_validation_set(data, scenario.validation, scenario.effective_data_seed)
 
 
 def _draws_examples(scenario: DataSections, *, has_test_set: bool) -> bool:
@@ -65,64 +77,76 @@ def _draws_examples(scenario: DataSections, *, has_test_set: bool) -> bool:
     return bool(draws_test_set or scenario.validation or traits.test_per_client)
 
 
-def _follow_timestamps(scenario: DataSections, config: Table) -> Table:
-    """Return the table with a split by time, if its rows follow a column of timestamps that no key names."""
-    from fedsim.data.reading.table_parsing import parse_table, splits_by_time
+def _follow_dates(scenario: DataSections, config: TableOptions) -> TableOptions | None:
+    """Return the table with the key `time`, if it has dates and no key says how to draw its rows."""
+    from fedsim.data.reading.table_parsing import follow_dates, is_series, parse_table, spell_time_key
 
-    name, rises = parse_table(config, scenario.folder).sorted_by or (None, True)
-    if name is None or config.split_by == "random":
-        return config
+    dates = parse_table(config, scenario.folder).dates
+    if not dates or config.split_by is not None or is_series(config):
+        return None
     if not _draws_examples(scenario, has_test_set=config.test_path is not None):
-        return config
-    if not rises and not is_loading_saved_scenario():
-        raise LeakError(f"data.time: the timestamps in {name!r} fall; set `data.time: {name}` to sort them; {_ACCEPT}")
-    if splits_by_time(config):
-        return config
+        return None
+    fact = f"the column {dates[0][0]!r} holds dates or times"
+    _require_recordings(scenario.data, fact)
     if config.test_rows == "pooled":
-        advice = f"to test on the latest of all rows, set `data.time: {name}` and `data.split_by: time`"
-        raise LeakError(f"data.split_by: the rows follow the timestamps in {name!r}; {advice}; {_ACCEPT}")
-    _announce_latest_rows(config, name)
-    return replace(config, split_by="time")
+        advice = f"to test on the latest of all rows, set {spell_time_key(dates[0])} and `data.split_by: time`"
+        raise LeakError(f"data.split_by: {fact}; {advice}; {_ACCEPT}")
+    return follow_dates(config, dates)
 
 
-def _announce_latest_rows(config: DataConfig, column: str) -> None:
-    fact = f"the rows follow the timestamps in {column!r}"
-    _require_recordings(config, fact)
-    log.warning("data.split_by: note: %s, so the latest are held out; `random` draws them instead", fact)
+def _load_dated_table(scenario: DataSections, config: TableOptions) -> ClientData:
+    from fedsim.data.reading.table_parsing import advise_on_found_dates, list_time_columns, spell_time_key
+
+    names = list_time_columns(config)
+    try:
+        data = _load(scenario, config)
+    except LeakError as error:
+        raise LeakError(f"{error}; {advise_on_found_dates(names)}") from None
+    if keys := _separate_examples(scenario, config, data):
+        data = _load(scenario, replace(config, **keys))
+    fact = f"the column {names[0]!r} holds dates or times"
+    if config.test_path is None:
+        _reject_other_labels(data, fact, spell_time_key(names))
+    log.warning("data.split_by: note: %s, so the latest rows are held out; `random` draws them instead", fact)
+    return data
 
 
-def _separate_examples(scenario: DataSections, config: DataConfig, data: ClientData) -> dict[str, Any]:
-    """Return the missing keys under `data` that split overlapping windows, or a frame's dated rows, by time."""
-    if not isinstance(config, Npz | CustomData | Table) or (isinstance(config, Table) and config.window):
+def _reject_other_labels(data: ClientData, fact: str, confirmation: str) -> None:
+    """Refuse a split by time that fedsim chose, if the scores would mostly show that the labels have changed."""
+    if isinstance(data, Partitioned) and data.test is not None:
+        difference = compare_held_out_labels(data.y, data.order, data.test.y, data.num_classes)
+        if difference is not None:
+            problem = f"{fact}, so fedsim would hold out the latest, but {difference}"
+            advice = f"to predict the future, confirm this with {confirmation}; otherwise set `data.split_by: random`"
+            refuse_new_run(f"data.split_by: {problem}; {advice}")
+
+
+def _separate_examples(scenario: DataSections, config: Any, data: ClientData) -> dict[str, Any]:
+    """Return the missing keys under `data` that split overlapping windows by time."""
+    is_table = isinstance(config, TableOptions)
+    if not isinstance(config, Npz | CustomData | TableOptions) or (isinstance(config, TableOptions) and config.window):
         return {}
     if not isinstance(data, Partitioned) or data.given_arrays is None or config.split_by == "random":
         return {}
     if not _draws_examples(scenario, has_test_set=data.given_arrays.has_test_set):
         return {}
-    is_ours = not {"split_by", "gap"} & {option.name for option in read_data_traits(config).passed}
+    is_ours = is_table or not {"split_by", "gap"} & {option.name for option in read_data_traits(scenario.data).passed}
     is_by_time = data.time_split is not None
-    if is_by_time and (not is_ours or get_builtin_data_option(config, "gap") is not None):
+    if is_by_time and (not is_ours or config.gap is not None):
         return {}
     overlap = find_overlap(data)
-    sorted_by = None if is_by_time else data.given_arrays.sorted_by
-    if not is_ours and (overlap or sorted_by or config.split_by == "time") and not is_loading_saved_scenario():
+    if not is_ours and (overlap or config.split_by == "time") and not is_loading_saved_scenario():
         problem = "your dataset takes `split_by` or `gap`, so fedsim cannot split its series by time"
         raise LeakError(f"data.split_by: {problem}; rename the parameter, or remove `**kwargs`; {_ACCEPT}")
-    if overlap is None and sorted_by is not None and is_ours:
-        name, rises = sorted_by
-        if not rises:
-            raise LeakError(f"data.split_by: the timestamps in {name!r} fall; sort the frame by them; {_ACCEPT}")
-        _announce_latest_rows(config, name)
-        return {"split_by": "time"}
     if overlap is None or not is_ours:
         return {}
     fact = f"the examples are windows that overlap in {overlap.window - overlap.stride} of {overlap.window} steps"
     # A table of lags may list the latest one first.
-    if not overlap.is_in_order and not isinstance(config, Table):
+    if not overlap.is_in_order and not is_table:
         raise LeakError(f"data.split_by: {fact}, but are not in time order; store the earliest first; {_ACCEPT}")
-    if isinstance(config, Table) and config.test_rows == "pooled" and config.time is None:
+    if isinstance(config, TableOptions) and config.test_rows == "pooled" and config.time is None:
         raise LeakError(f"data.time: {fact}; name the column of their times, to test on the latest; {_ACCEPT}")
-    _require_recordings(config, fact)
+    _require_recordings(scenario.data, fact)
     gap = overlap.window // overlap.stride
     if is_by_time:
         log.warning("data.gap: note: %s, so %d are left out before each held-out part", fact, gap)

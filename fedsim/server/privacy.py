@@ -10,7 +10,6 @@ from fedsim.core import ClientData, Cohort, ParticipationProcess, Population, Ru
 from fedsim.core.contracts import Vector
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data.reading.table_encoding import EncodedTable, IdEncoding
-from fedsim.data.table import Table
 from fedsim.privacy.central import CentralPrivacy
 from fedsim.privacy.config import ClientSidePrivacy
 from fedsim.privacy.ledger import KnownCohortLedger, Ledger, Mechanisms, SecretCohortLedger, StepLedger
@@ -83,7 +82,7 @@ def _list_table_values(scenario: Scenario, data: ClientData) -> list[str]:
         one.categories is not None and not isinstance(one, IdEncoding) for one in data.encodings
     ):
         values.append("data.features (categories)")
-    if isinstance(scenario.data, Table) and scenario.data.label is not None and data.num_classes:
+    if isinstance(data, EncodedTable) and data.label and data.num_classes:
         values.append("data.label (classes)")
     return values
 

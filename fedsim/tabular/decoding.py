@@ -5,6 +5,7 @@ from __future__ import annotations
 import bz2
 import gzip
 import io
+import json
 import lzma
 import re
 import tarfile
@@ -75,10 +76,10 @@ def decode(content: bytes, path: Path, encoding: str | None = None) -> str:
     try:
         text = content.decode(encoding or "utf-8").removeprefix("\ufeff")
     except UnicodeError as error:
-        raise _build_error(path, encoding, content[: getattr(error, "start", 0)]) from None
+        raise _build_error(path, encoding, content, content[: getattr(error, "start", 0)]) from None
     # These are the zeros of UTF-16 without a byte order mark, or of a binary file.
     if "\0" in text and encoding != "utf-8":
-        raise _build_error(path, encoding, content.partition(b"\0")[0])
+        raise _build_error(path, encoding, content, content.partition(b"\0")[0])
     # One key serves several files, such as those of a folder, and most encodings would garble UTF-8 without an error.
     if encoding and not content.isascii() and is_utf8(content) and content.decode("utf-8-sig") != text:
         advice = "set it to utf-8, and save all files that share this key as UTF-8"
@@ -86,8 +87,13 @@ def decode(content: bytes, path: Path, encoding: str | None = None) -> str:
     return text
 
 
-def _build_error(path: Path, encoding: str | None, valid_start: bytes) -> ReadError:
-    advice = "set `encoding` to the file's, such as cp1252 (Western Windows) or utf-16, or save the file as UTF-8"
+def _build_error(path: Path, encoding: str | None, content: bytes, valid_start: bytes) -> ReadError:
+    # The library looks at the byte order mark, or else at the zeros among the first bytes.
+    likely = json.detect_encoding(content).replace("utf-8-sig", "utf-8")
+    if likely == "utf-8":
+        likely = "cp1252 (Western Windows)"
+    example = "" if encoding and likely.startswith(encoding.lower()) else f", such as {likely}"
+    advice = f"set `encoding` to the file's{example}, or save the file as UTF-8"
     line = len((valid_start + b" ").splitlines())
     return ReadError(path, f"is not text in {encoding or 'UTF-8'}; {advice}", line, "encoding")
 

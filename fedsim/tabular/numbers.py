@@ -80,6 +80,17 @@ def normalize_number_text(cell: str, mark: DecimalMark) -> str | None:
     return cell.replace(group, "").replace(" ", "").replace("'", "").replace("’", "").replace(point, ".")
 
 
+def list_missing_ids(names: Sequence[str]) -> list[str]:
+    """Return the words for a missing value among IDs that are otherwise numbers. Among texts, NA may be Namibia.
+
+    >>> list_missing_ids(["7", "NA"]), list_missing_ids(["DE", "NA"])
+    (['NA'], [])
+    """
+    words = [name for name in names if name and name.lower() in MISSING_VALUE_TEXTS]
+    has_numbers = bool(words) and len(words) < sum(map(bool, names))
+    return words if has_numbers and all(normalize_number_text(name, "point") for name in names) else []
+
+
 def _normalize_unicode_character(character: str) -> str:
     return "-" if character == "\u2212" else unicodedata.normalize("NFKC", character)
 

@@ -24,6 +24,10 @@ class TextColumn:
 
         return pyarrow.chunked_array([self.tolist()], pyarrow.string())
 
+    def to_seconds(self) -> npt.NDArray[np.float64] | None:
+        """Return the seconds since 1970 if the cells are stored as dates, and need no parsing."""
+        return None
+
     def take(self, rows: Sequence[int]) -> list[str]:
         """Return the cells of some rows."""
         cells = self.tolist()

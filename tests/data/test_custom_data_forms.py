@@ -19,7 +19,7 @@ import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.plugin import EXTENSION_POINT, contains_examples, get_partitioning_keys
-from fedsim.data.reading.dataframes import ColumnNames
+from fedsim.data.reading.arrays import ColumnNames
 from fedsim.data.reading.dataset_to_arrays import convert_custom_dataset_to_arrays
 from fedsim.plugins.dataset_hash import hash_examples
 from fedsim.plugins.errors import InvalidPluginError

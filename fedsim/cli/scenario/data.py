@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -9,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fedsim.cli.options import SetOption, print_table
-from fedsim.core.wording import join_names_for_message
 
 if TYPE_CHECKING:
     from fedsim.core import ClientData
@@ -32,7 +32,7 @@ def data(
         typer.Option(help="With `get`: `publisher` or `packages`. Default: FEDSIM_DATA_SOURCE, or the publisher."),
     ] = None,
 ) -> None:
-    """Show the number of examples and labels per client, or download a dataset.
+    """Show the number of examples and labels per client and a table's columns, or download a dataset.
 
     `fedsim data list` shows the datasets that can be downloaded, and `fedsim data get NAME` downloads one.
 
@@ -133,12 +133,11 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     from fedsim.core import TargetSpec
     from fedsim.core.model_input_fields import find_input_fields
     from fedsim.data import Partitioned
-    from fedsim.data.reading.table_encoding import EncodedTable, IdEncoding
+    from fedsim.data.reading.table_encoding import EncodedTable
     from fedsim.data.reading.table_texts import UntokenizedTextData
     from fedsim.data.synthetic import SyntheticData
     from fedsim.data.table import Table
     from fedsim.metrics.forecast_summary import describe_naive_forecast
-    from fedsim.scenario.data_use import reading_data_for
 
     rows = [_summarize("examples", summary.num_examples, 0, f"{int(summary.num_examples.sum()):,} in all")]
     if summary.label_counts.shape[1]:
@@ -172,19 +171,6 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
         typer.echo(f"features    {', '.join(f'{field.name} {field.shape} {field.dtype}' for field in inputs.fields)}")
     else:
         typer.echo(f"features    {shape} {'int64' if targets.has_integer_inputs else 'float32'}")
-    if isinstance(scenario.data, Table):
-        with reading_data_for(scenario.task):
-            names, others = scenario.data.list_used_columns(scenario.folder)
-        if isinstance(dataset, EncodedTable):
-            encoded = tuple(encoding.column for encoding in dataset.encodings)
-            others |= {name: "no training value" for name in names if name not in encoded}
-            ids = {one.column: len(one.categories) for one in dataset.encodings if isinstance(one, IdEncoding)}
-            names = tuple(f"{name} ({ids[name]:,} IDs)" if name in ids else name for name in encoded)
-        typer.echo(f"columns     {join_names_for_message(names)}")
-        if others:
-            typer.echo(
-                f"left out    {join_names_for_message([f'{name} ({reason})' for name, reason in others.items()])}"
-            )
     if is_text and isinstance(scenario.data, Table) and scenario.data.label is None:
         typer.echo("targets     the next token")
     elif targets.shape or targets.is_regression:
@@ -192,6 +178,27 @@ def _print_partition(scenario: Scenario, dataset: ClientData, summary: Partition
     if isinstance(dataset, EncodedTable) and (baseline := describe_naive_forecast(dataset.describe_forecast())):
         typer.echo(f"baseline    {baseline}")
     typer.echo(f"in memory   {_format_byte_size(dataset.nbytes)}")
+    if isinstance(dataset, EncodedTable):
+        typer.echo()
+        print_columns(scenario, dataset)
+
+
+def print_columns(scenario: Scenario, dataset: ClientData, reasons: Mapping[str, str] | None = None) -> None:
+    """Print a line for each column of a table or a frame. `reasons` says why some of them are unused."""
+    from fedsim.data.plugin import CustomData, read_custom_data
+    from fedsim.data.reading.table_encoding import EncodedTable
+    from fedsim.data.reading.table_options import TableOptions
+    from fedsim.data.table_survey import describe_columns
+    from fedsim.scenario.data_use import reading_data_for
+
+    with reading_data_for(scenario.task):
+        config: object = scenario.data
+        if isinstance(config, CustomData):
+            config = read_custom_data(config, scenario.effective_data_seed, scenario.folder)
+        if isinstance(config, TableOptions) and isinstance(dataset, EncodedTable):
+            encoded = {encoding.column for encoding in dataset.encodings}
+            rows = describe_columns(config, scenario.folder, encoded, reasons or {})
+            print_table("", ("column", "gaps", "type", "role"), rows, prose=2)
 
 
 def _summarize(name: str, values: Any, decimals: int, note: str) -> tuple[str, ...]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from enum import StrEnum
 from importlib.resources import files
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -162,6 +163,17 @@ def new(
         Template,
         typer.Option(help="A small network on bundled digits, ResNet-18 on CIFAR-10, or a scenario of the README."),
     ] = Template.DIGITS,
+    data: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write a scenario for this table, or this folder of tables.")
+    ] = None,
+    label: Annotated[str | None, typer.Option(metavar="COLUMN", help="With --data: the column to predict.")] = None,
+    client: Annotated[
+        str | None, typer.Option(metavar="COLUMN", help="With --data: the column that names each row's client.")
+    ] = None,
+    settings: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="data.KEY=VALUE", help="With --data: decide a key yourself. May be repeated."),
+    ] = None,
 ) -> None:
     """Create a commented scenario file, and a JSON Schema that lets editors complete and check it.
 
@@ -169,6 +181,7 @@ def new(
     --------
     fedsim new mine
     fedsim new paper --template cifar10
+    fedsim new risk --data patients.csv --label risk --client clinic
     """
     from fedsim.scenario import dump_json_schema, from_dict, slugify
 
@@ -181,13 +194,58 @@ def new(
     quadratic = {"data": {"dataset": "quadratic", "centers": [[0.0]]}, "model": {"name": "point", "init": [0.0]}}
     from_dict({"name": name, "rounds": 1, **quadratic})  # Raises an error if the name is invalid.
     schema = _choose_schema_path(path)
-    text = _read_template(template).replace("<schema>", schema.name).replace("<file>", path.name)
-    atomic_write(path, text.replace("<name>", _quote_for_yaml(name)).encode())
+    if data is None and (label or client or settings):
+        raise ScenarioError("--label, --client and --set apply only to a table; name its file with --data")
+    if data is not None and template != Template.DIGITS:
+        raise ScenarioError("--template cannot be combined with --data; remove one of them")
+    text = _read_template(template) if data is None else f"{_HEADER}name: <name>\n"
+    text = text.replace("<schema>", schema.name).replace("<file>", path.name).replace("<name>", _quote_for_yaml(name))
+    if data is not None:
+        text += _draft_for_table(_list_data_keys(data, path, label, client, settings or []), path)
+    atomic_write(path, text.encode())
     command = "compare" if template == Template.FIRST_COMPARISON else "run"
     typer.echo(f"wrote {path}; run it: fedsim {command} {path}")
     if not schema.exists():
         atomic_write(schema, dump_json_schema().encode())
         typer.echo(f"wrote {schema}; editors use it to complete and check the scenarios in this folder")
+
+
+def _list_data_keys(
+    data: Path, path: Path, label: str | None, client: str | None, settings: list[str]
+) -> dict[str, Any]:
+    from fedsim.scenario import parse_yaml_text
+
+    if label is None:
+        raise ScenarioError("--label: is required with --data; name the column to predict")
+    file = data if data.is_absolute() else Path(os.path.relpath(data.resolve(), path.parent.resolve()))
+    keys: dict[str, Any] = {"dataset": "table", "path": file.as_posix(), "label": label}
+    if client is not None:
+        keys["client"] = client
+    for setting in settings:
+        match = re.fullmatch(r"data\.(\w+)=(.*)", setting, re.DOTALL)
+        if match is None or match[1] in ("dataset", "path", "label"):
+            advice = "as in data.encoding=cp1252; edit the new file for the rest"
+            raise ScenarioError(f"--set {setting}: expected a key for reading the table, {advice}")
+        # A format such as %d/%m/%Y is no YAML.
+        keys[match[1]] = match[2] if match[2].startswith("%") else parse_yaml_text(match[2])
+    return keys
+
+
+def _draft_for_table(keys: dict[str, Any], path: Path) -> str:
+    """Return the scenario below its name, and print what was decided about each column."""
+    from fedsim.cli.scenario.data import print_columns
+    from fedsim.cli.scenario.table_draft import TableDraft
+
+    try:
+        draft = TableDraft(keys, str(path.parent.absolute()))
+        scenario, examples = draft.decide()
+    except ScenarioError as error:
+        raise ScenarioError(f"{error}\n`fedsim new` takes a key as in --set data.KEY=VALUE") from None
+    print_columns(scenario, examples, draft.unused)
+    typer.echo(f"\ntask: {draft.sections['task'][1]}")
+    for note in draft.notes:
+        typer.echo(note)
+    return draft.write()
 
 
 def _read_template(template: Template) -> str:

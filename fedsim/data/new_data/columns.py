@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -16,13 +16,13 @@ import numpy as np
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.wording import count_noun, join_names_for_message
-from fedsim.data.reading.table_codes import blank_codes
+from fedsim.data.reading.table_codes import blank_codes, list_codes
 from fedsim.data.reading.table_columns import FeatureColumn, Ints, find_column
 from fedsim.data.reading.table_encoding import ColumnEncoding, IdEncoding
 from fedsim.data.reading.table_file import TableColumn, TableFile, open_frame, open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
 from fedsim.data.reading.table_ids import read_ids
-from fedsim.data.reading.table_options import TableOptions
+from fedsim.data.reading.table_options import Codes, TableOptions
 from fedsim.data.reading.table_parsing import list_labels, list_time_columns
 from fedsim.plugins.dataset_hash import is_dataframe
 from fedsim.tabular.cells import find_matching_columns, select_columns
@@ -119,8 +119,12 @@ def warn_about_lost_texts(column: TableColumn, known: Sequence[str], *, fills_ga
         )
     present = set(np.unique(column.values).tolist())
     spellings: dict[float, list[str]] = {}
+    # A column of integers keeps all digits of a long ID.
+    is_exact = not column.cells.contains("[.e]")
     for name in known:
         if (number := _read_as_pandas(name)) is not None and number in present:
+            if is_exact and name.removeprefix("-").isdecimal():
+                number = int(name)
             spellings.setdefault(number, []).append(repr(name))
     if merged := [" and ".join(names) for names in spellings.values() if len(names) > 1]:
         log.warning(
@@ -131,8 +135,14 @@ def warn_about_lost_texts(column: TableColumn, known: Sequence[str], *, fills_ga
         )
 
 
-def add_numeric_codes(codes: Sequence[float | str]) -> tuple[float | str, ...]:
+def add_numeric_codes(missing_values: Codes | Mapping[str, Codes]) -> Codes | Mapping[str, Codes]:
     """Return `missing_values` with the numbers that pandas makes of its texts, such as "-999" or "INF"."""
+    if isinstance(missing_values, Mapping):
+        return {name: _add_numbers(codes) for name, codes in missing_values.items()}
+    return _add_numbers(missing_values)
+
+
+def _add_numbers(codes: Codes) -> Codes:
     numbers = (_read_as_pandas(code) for code in codes if isinstance(code, str))
     return (*codes, *(number for number in numbers if number is not None))
 
@@ -145,10 +155,11 @@ def _read_as_pandas(text: str) -> float | None:
 
 def read_feature(file: TableFile, encoding: ColumnEncoding, options: TableOptions) -> FeatureColumn:
     """Read numbers or categories, whichever the run read, and warn about unknown categories."""
-    column = blank_codes(read_column(file, encoding.column), options.missing_values or ())
+    missing = list_codes(options.missing_values, encoding.column) or ()
+    column = blank_codes(read_column(file, encoding.column), missing)
     if encoding.categories is None:
         column = replace(column, values=_read_numbers(file, column))
-        return FeatureColumn(encoding.column, blank_codes(column, options.missing_values or ()).values)
+        return FeatureColumn(encoding.column, blank_codes(column, missing).values)
     is_id = isinstance(encoding, IdEncoding)
     if is_id:
         ids = read_ids(column, set(encoding.categories))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -40,6 +40,18 @@ log = logging.getLogger(__name__)
 
 Array = npt.NDArray[Any]
 
+CLIENT_ID_ARRAY = "client"
+"""The name of the array of client IDs beside `x` and `y`."""
+
+
+@dataclass(frozen=True)
+class ColumnNames:
+    """The label column, the feature columns and the column of client IDs of a Hugging Face dataset."""
+
+    label: str | None = None
+    features: tuple[str, ...] | None = None
+    client: str | None = None
+
 
 def partition_arrays(
     arrays: Mapping[str, Array],
@@ -59,7 +71,6 @@ def partition_arrays(
     recordings: Ints | None = None,
     is_series: bool = False,
     columns: tuple[str, ...] = (),
-    sorted_by: tuple[str, bool] | None = None,
     chosen_rows: tuple[Ints, Ints] | None = None,
 ) -> Partitioned:
     """Check the arrays, hold out a test set, and partition the other examples among the clients.
@@ -79,7 +90,7 @@ def partition_arrays(
     time_gap : `data.gap` if the examples are split by time, and otherwise None.
     recordings : the recording of each example in a split by time, unless that is its client or its domain.
     is_series : whether examples with two axes keep their shape.
-    columns, sorted_by : as in `GivenArrays`.
+    columns : as in `GivenArrays`.
     chosen_rows : the training and the test examples, instead of `test_fraction`. Only IDs that train are clients.
 
     Raises
@@ -97,7 +108,6 @@ def partition_arrays(
         has_narrow_integers=allow_token_ids and are_narrow_integers(arrays["x"], arrays.get("x_test", arrays["x"])),
         lacks_divisor=divisor is None and any(find_unscaled_pixel_problems(arrays, source)),
         columns=columns,
-        sorted_by=sorted_by,
     )
     # Only the model shows whether rows of bytes are tokens.
     if given.lacks_divisor and not (given.has_narrow_integers and arrays["x"].ndim == 2):

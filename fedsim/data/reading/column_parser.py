@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -16,11 +17,10 @@ from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
-from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX
-from fedsim.data.reading.likely_codes import find_likely_codes
-from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_row_id
+from fedsim.data.reading.likely_codes import list_likely_codes
+from fedsim.data.reading.revealed_labels import ROW_ID, describe_left_out, find_label_columns, is_numeric_id, is_row_id
 from fedsim.data.reading.similar_labels import PLACEHOLDERS, group_similar_names
-from fedsim.data.reading.table_codes import blank_codes
+from fedsim.data.reading.table_codes import blank_codes, list_codes
 from fedsim.data.reading.table_columns import (
     MAX_CATEGORIES,
     ColumnError,
@@ -32,12 +32,13 @@ from fedsim.data.reading.table_columns import (
     find_columns,
     has_few_distinct_values,
 )
-from fedsim.data.reading.table_file import TableColumn, TableFile
+from fedsim.data.reading.table_file import UNNAMED_COLUMN_PREFIX, TableColumn, TableFile
+from fedsim.data.reading.table_fingerprints import hash_columns
 from fedsim.data.reading.table_ids import read_ids
-from fedsim.data.reading.table_options import LabelValue, MissingValuePolicy
+from fedsim.data.reading.table_options import Codes, LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
 from fedsim.data.reading.table_scaling import is_damaged_by_float32
-from fedsim.data.reading.table_times import find_time_column, looks_like_times, quote_time, read_times
+from fedsim.data.reading.table_times import looks_like_times, quote_time, read_times
 from fedsim.data.reading.targets import has_mostly_distinct_values
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
@@ -78,7 +79,7 @@ class TableParser:
     time: TimeOptions | None = None
     is_forecast: bool = False
     keeps_unlabeled_rows: bool = False
-    missing_values: Sequence[float | str] | None = None
+    missing_values: Codes | Mapping[str, Codes] | None = None
     exclude: Sequence[str] = ()
     has_one_hot_label: bool = False
     allows_unknown_targets: bool = False
@@ -86,7 +87,7 @@ class TableParser:
     ids: Sequence[str] = ()
     _owners: Vector | None = None
     _warnings: list[tuple[str, str]] = field(default_factory=list)
-    _likely_codes: dict[float, dict[str, None]] = field(default_factory=dict)
+    _likely_codes: dict[str, list[float]] = field(default_factory=dict)
     _average: Callable[[Vector], Vector] | None = None
     _time_format: str | None = None
     _times: Vector | None = None
@@ -103,6 +104,8 @@ class TableParser:
             if not file.num_rows:
                 raise ColumnError(key, f"{file.path} has a header but no rows")
             self._warnings += [(option or key, text) for option, text in file.warnings]
+        for name in self.missing_values if isinstance(self.missing_values, Mapping) else ():
+            find_columns(main, name, "missing_values")
         unlabeled = LabelColumn("", np.zeros(sum(file.num_rows for file in self.files)))
         labels = self._parse_labels(label_indices) or [unlabeled]
         for label in labels:
@@ -123,12 +126,6 @@ class TableParser:
         features, dropped = self._parse_inputs(label_indices, client_index, {*time_indices, recording_index})
         features = self._leave_out_label_columns(features, labels[0], [main.names[index] for index in label_indices])
         self._reject_likely_codes()
-        sorted_by = None
-        if not time_indices:
-            numbers = {feature.name for feature in features if feature.categories is None or self.texts}
-            others = [index for index in range(len(main.names)) if index not in (*label_indices, client_index)]
-            owners = None if client is None else client.values
-            sorted_by = find_time_column(main, others, numbers, owners if order is None else order.recordings)
         if self.allows_unknown_targets and len(labels) > 1:
             labels = _mark_unknown_targets(labels)
         keep = self._select_complete_rows(features, labels, client, order)
@@ -147,7 +144,6 @@ class TableParser:
             warnings=(),
             test_clients=test_clients,
             kept=() if keep.all() else tuple(np.split(keep, [main.num_rows])[: len(self.files)]),
-            sorted_by=sorted_by,
             time_format=self._time_format,
             times=self._times,
             written_time=self._written_time,
@@ -157,7 +153,7 @@ class TableParser:
         rows = np.flatnonzero(keep)
         if order is not None:
             table = replace(table, ticks=order.ticks, recordings=order.recordings, time_steps=order.steps)
-            table = table.take(rows[np.argsort(order.ticks[rows], kind="stable")])
+            table = table.take(_sort_by_time(table, order, rows, by_content=options.repeated == "auto"))
         elif not keep.all():
             table = table.take(rows)
         return replace(table, warnings=tuple(self._warnings))
@@ -289,24 +285,26 @@ class TableParser:
         return self._blank_codes(self._read_train_and_test_column(index))
 
     def _blank_codes(self, column: TableColumn) -> TableColumn:
-        return blank_codes(column, self.missing_values) if self.missing_values else column
+        return blank_codes(column, list_codes(self.missing_values, column.name) or ())
 
     def _note_likely_codes(self, column: TableColumn | LabelColumn) -> None:
-        if self.missing_values is None or len(self.missing_values):
-            for code in find_likely_codes(column.values):
-                self._likely_codes.setdefault(code, {})[repr(column.name)] = None
+        # A list for all columns may have overlooked this one, unless it is empty.
+        is_shared = bool(self.missing_values) and not isinstance(self.missing_values, Mapping)
+        is_open = is_shared or list_codes(self.missing_values, column.name) is None
+        if is_open and (codes := list_likely_codes(column.values)):
+            self._likely_codes[column.name] = codes
 
     def _reject_likely_codes(self) -> None:
         if not self._likely_codes:
             return
-        codes = ", ".join(f"{code:.15g}" for code in self._likely_codes)
-        names = join_names_for_message({name: None for names in self._likely_codes.values() for name in names})
-        problem = f"{codes} recurs far outside all other values of {names}"
-        if self.missing_values is None:
-            advice = f"set `missing_values: [{codes}]` if that marks a missing reading, or `missing_values: []`"
-            raise ColumnError("missing_values", f"{problem}; {advice}")
-        otherwise = "if it is a reading, empty the cells of the listed codes in the file, and set `missing_values: []`"
-        _refuse("missing_values", f"{problem}; add it to this list if it marks a missing reading; {otherwise}")
+        codes = {name: ", ".join(f"{code:.15g}" for code in found) for name, found in self._likely_codes.items()}
+        problem = f"{', '.join(dict.fromkeys(codes.values()))} recurs far outside all other values of "
+        problem += join_names_for_message(map(repr, codes))
+        entries = ", ".join(f"{json.dumps(name, ensure_ascii=False)}: [{text}]" for name, text in codes.items())
+        advice = f"if that marks a missing reading, set `missing_values: {{{entries}}}`"
+        if self.missing_values:
+            advice += ", and add your other codes by column"
+        _refuse("missing_values", f"{problem}; {advice}; for a reading, give its column the empty list []")
 
     def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:
         main, *others = self.files
@@ -396,6 +394,8 @@ class TableParser:
                 dropped[name] = f"text, as {_quote_cell_for_message(column, int(column.is_text.argmax()))}"
             elif self._is_row_id(column):
                 self._left_out[name] = ROW_ID
+            elif name not in self.labels and not column.is_text.any() and is_numeric_id(name, column.values):
+                dropped[name] = "an ID, which `ids` embeds"
             else:
                 features.append(self._parse_feature(column if len(self.files) == 1 else self._read_values(index), key))
         advice = "to one-hot encode text columns, set `features: all` or list them in `features`"
@@ -404,9 +404,8 @@ class TableParser:
         if not features and excluded & keys.keys():
             raise ColumnError("exclude", f"leaves no feature in {main.path}; exclude fewer columns")
         if not features:
-            raise ColumnError(
-                "features", f"{main.path} has no column of numbers besides {', '.join(self.labels)}; {advice}"
-            )
+            problem = f"{main.path} has no column of numbers besides {', '.join(self.labels)}"
+            raise ColumnError("features", f"{problem}; {advice}; to embed IDs, list them in `ids`")
         if dropped:
             names = ", ".join(f"{name} ({reason})" for name, reason in dropped.items())
             texts = (main.column(main.names.index(name)) for name, why in dropped.items() if why.startswith("text"))
@@ -491,8 +490,11 @@ class TableParser:
         texts, codes = _find_distinct_cells(column.cells)
         problem = self._describe_text_in_numeric_column(column)
         if problem is not None:
-            if self.features is None or not has_few_distinct_values(len(texts), len(codes)):
-                raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
+            may_be_categories = has_few_distinct_values(len(texts), len(codes))
+            if self.features is None or not may_be_categories:
+                advice = "; if its values are categories, set `features: all`" if may_be_categories else ""
+                problem += f", or list `features` without the column{advice}"
+                raise ColumnError(key, f"the column {column.name!r} {problem}")
             self._warnings.append(("features", f"the column {column.name!r} is one-hot encoded; it {problem}"))
         categories, values = _encode_categories(["" if text == "?" else text for text in texts], codes)
         if len(categories) > MAX_CATEGORIES:
@@ -729,6 +731,15 @@ class TableParser:
             return ""
         other_policy = " and `data.missing: impute`" if self.missing == "drop" else ""
         return f"; to train a row on its known labels, set `task.ignore_index: -1`{other_policy}"
+
+
+def _sort_by_time(table: ParsedTable, order: RowOrder, rows: Ints, *, by_content: bool) -> Ints:
+    """Sort `rows`. `by_content` shuffles those of one time by their values, so that their order decides nothing."""
+    rows = rows[np.argsort(order.ticks[rows], kind="stable")]
+    if by_content and not np.diff(order.ticks[rows]).all():
+        columns = [*table.features, *(FeatureColumn(label.name, label.values) for label in table.labels)]
+        rows = rows[np.lexsort((hash_columns(columns)[rows], order.ticks[rows]))]
+    return rows
 
 
 def _list_similar_names(names: Iterable[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Convert what a custom dataset returns (arrays, tables, or datasets of other libraries) to named arrays."""
+"""Convert what a custom dataset returns (arrays, or datasets of other libraries) to named arrays."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
+from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.wording import join_names_for_message
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames, convert_dataframe_to_arrays
-from fedsim.data.reading.likely_codes import find_likely_codes
+from fedsim.data.reading.arrays import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.similar_labels import group_similar_names
 from fedsim.plugins.dataset_cache import (
     CachedExamples,
@@ -48,8 +47,6 @@ TUPLE_ARRAY_NAMES = ("x", "y", "x_test", "y_test")
 ARRAY_NAMES = (*TUPLE_ARRAY_NAMES, "client", "client_test", "test")
 """The names of the arrays that a custom dataset may return. `test` is a boolean mask of the rows in the clients' local
 test sets, or one (x, y) per client."""
-TARGET_COLUMN = "the targets"
-"""The name of the column that is added to a DataFrame whose targets were given as a separate array."""
 DEFAULT_LABEL_COLUMNS = ("label", "labels", "y")
 """The default names of the label column, in order of preference."""
 
@@ -61,19 +58,15 @@ class DatasetArrays:
     Attributes
     ----------
     arrays : x and y, and optionally x_test, y_test, client, and test (a mask of the clients' local test rows).
-    is_regression : whether y holds regression targets, even if they are all integers.
     has_client_ids : whether the examples come with client IDs.
     feature_names : the names of the features, if they are columns of a table.
     class_names : the class names, if the labels were text.
-    sorted_by : a frame's column of timestamps that its rows follow, and whether they rise.
     """
 
     arrays: Mapping[str, Array]
-    is_regression: bool = False
     has_client_ids: bool = False
     feature_names: tuple[str, ...] = ()
     class_names: Array | None = None
-    sorted_by: tuple[str, bool] | None = None
 
 
 def convert_custom_dataset_to_arrays(data: Any, columns: ColumnNames, client_column: str = "client") -> DatasetArrays:
@@ -115,14 +108,9 @@ def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays
     if isinstance(data, tuple):
         if len(data) == 2 and all(map(_is_whole_dataset, data)):
             return _combine_train_and_test_sets(*data, columns)
-        if len(data) in (2, 4) and columns.label is None and all(map(is_dataframe, data[::2])):
-            tables = [_add_target_column(x, y) for x, y in zip(data[::2], data[1::2], strict=True)]
-            return _convert_dataset_to_arrays(
-                tables[0] if len(data) == 2 else tuple(tables), replace(columns, label=TARGET_COLUMN)
-            )
         if len(data) in (2, 4) and all(map(_is_array_or_list, data)):
             return DatasetArrays(
-                {name: _convert_to_array(name, part) for name, part in zip(TUPLE_ARRAY_NAMES, data, strict=False)}
+                {name: convert_to_array(name, part) for name, part in zip(TUPLE_ARRAY_NAMES, data, strict=False)}
             )
         types = ", ".join(type(part).__name__ for part in data)
         raise InvalidPluginError(f"a tuple must be (x, y), (x, y, x_test, y_test) or (train, test), got ({types})")
@@ -138,7 +126,7 @@ def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays
         tests = data.get("test")
         is_mask = tests is None or is_array(tests) or (isinstance(tests, list) and set(map(type, tests)) <= {bool})
         arrays = {
-            str(n): _convert_to_array(str(n), v) for n, v in data.items() if (is_mask or n != "test") and v is not None
+            str(n): convert_to_array(str(n), v) for n, v in data.items() if (is_mask or n != "test") and v is not None
         }
         return (
             DatasetArrays(arrays)
@@ -148,7 +136,7 @@ def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays
             )
         )
     if is_dataframe(data):
-        return _convert_dataframe_examples(data, columns)
+        raise InvalidPluginError("some parts of the data are frames and others are not; give all in one form")
     if is_huggingface_dataset(data):
         return _convert_hub_dataset(data, columns)
     if is_map_style_dataset(data):
@@ -173,7 +161,8 @@ def _is_array_or_list(value: Any) -> bool:
     return is_array(value) or isinstance(value, list)
 
 
-def _convert_to_array(name: str, value: Any) -> Array:
+def convert_to_array(name: str, value: Any) -> Array:
+    """Return a NumPy array. Raise InvalidPluginError for a ragged or masked one."""
     if isinstance(value, np.ma.MaskedArray) and np.ma.getmaskarray(value).any():
         raise InvalidPluginError(f"the NumPy array {name} has masked values; fill them, or leave such rows out")
     try:
@@ -197,7 +186,7 @@ def _reject_unknown_array_names(names: Iterable[str], *more: str) -> None:
 
 def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) -> DatasetArrays:
     """Convert a user's training set and test set into one `DatasetArrays`. The test set needs no client IDs."""
-    test_columns = [str(name) for name in getattr(second, "columns", getattr(second, "column_names", ()))]
+    test_columns = [str(name) for name in getattr(second, "column_names", ())]
     train = _convert_dataset_to_arrays(first, columns)
     test = _convert_dataset_to_arrays(
         second, columns if columns.client in test_columns else replace(columns, client=None)
@@ -211,9 +200,7 @@ def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) 
     if len(lengths) == 1:
         id_names = (train.arrays.keys() & test.arrays.keys()) - {*TUPLE_ARRAY_NAMES, "test"}
         test_arrays = {**test_arrays, **{f"{name}_test": test.arrays[name] for name in sorted(id_names)}}
-    return replace(
-        train, arrays={**train.arrays, **test_arrays}, is_regression=train.is_regression or test.is_regression
-    )
+    return replace(train, arrays={**train.arrays, **test_arrays})
 
 
 def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> DatasetArrays:
@@ -292,11 +279,7 @@ def _concatenate_client_datasets(data: Sequence[Any], columns: ColumnNames) -> D
         "y": np.concatenate([y for _, y in parts]),
         CLIENT_ID_ARRAY: np.repeat(np.arange(len(parts)), [len(x) for x, _ in parts]),
     }
-    is_regression = any(entry.is_regression for entry in datasets)
-    combined = DatasetArrays(arrays, is_regression, has_client_ids=True, feature_names=datasets[0].feature_names)
-    # One client whose rows run backward rules out a split by time.
-    orders = (entry.sorted_by for entry in datasets if entry.sorted_by is not None)
-    combined = replace(combined, sorted_by=min(orders, key=lambda order: order[1], default=None))
+    combined = DatasetArrays(arrays, has_client_ids=True, feature_names=datasets[0].feature_names)
     return combined if tests is None else _append_client_test_sets(combined, tests)
 
 
@@ -333,34 +316,6 @@ def _require_same_example_shapes(name: str, part: Part, first: Part, others: str
         if actual.shape[1:] != wanted.shape[1:]:
             text = f"have shape {actual.shape[1:]}, but those of {others} have {wanted.shape[1:]}"
             raise InvalidPluginError(f"{name}: the examples in its {array_name} {text}")
-
-
-def _add_target_column(x: Any, y: Any) -> Any:
-    """Return a copy of a DataFrame with the targets added as a column."""
-    targets = _convert_to_array("y", y)
-    if targets.shape != (len(x),):
-        raise InvalidPluginError(
-            f"the DataFrame has {len(x)} rows and needs one target per row, but y has shape {targets.shape}"
-        )
-    return x.assign(**{TARGET_COLUMN: targets})
-
-
-def _convert_dataframe_examples(data: Any, columns: ColumnNames) -> DatasetArrays:
-    from fedsim.data.reading.table_times import find_time_column_of_frame
-
-    data = data.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
-    columns = resolve_column_names(columns, list(data.columns), "a frame")
-    arrays, numbers, names = convert_dataframe_to_arrays(
-        data, columns, "the frame", lambda row: f"row {row}", "dataset"
-    )
-    for name in names if columns.features is None else ():
-        for code in find_likely_codes(data[name].to_numpy(np.float64)):
-            problem = f"{code:.15g} recurs far outside all other values of the frame's column {name!r}"
-            advice = "if it marks a missing reading, fill it; otherwise list the columns in `features`"
-            refuse_new_run(f"data.features: {problem}; {advice}")
-    sorted_by = find_time_column_of_frame(data, columns, set(names), arrays.get(CLIENT_ID_ARRAY))
-    has_ids = columns.client is not None
-    return DatasetArrays(arrays, numbers, has_client_ids=has_ids, feature_names=names, sorted_by=sorted_by)
 
 
 def resolve_column_names(columns: ColumnNames, available: Sequence[Any], what: str) -> ColumnNames:
@@ -457,7 +412,7 @@ def split_features_and_target(item: Any, index: int) -> Part:
     if not isinstance(item, tuple | list) or len(item) != 2:
         count = f" of {len(item)}" if isinstance(item, tuple | list) else ""
         raise InvalidPluginError(f"item {index} of a Dataset must be a pair (x, y), got {type(item).__name__}{count}")
-    return _convert_to_array(f"x of item {index}", item[0]), _convert_to_array(f"y of item {index}", item[1])
+    return convert_to_array(f"x of item {index}", item[0]), convert_to_array(f"y of item {index}", item[1])
 
 
 def _convert_map_style_dataset(data: Any) -> DatasetArrays:

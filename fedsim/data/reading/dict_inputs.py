@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.model_input_fields import ATTENTION_MASK, IGNORE_INDEX, InputField, InputFields
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY, ColumnNames
+from fedsim.data.reading.arrays import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.plugins.dataset_hash import as_array, is_array, is_huggingface_dataset
 from fedsim.plugins.errors import InvalidPluginError
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
+from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.contracts import Vector
+from fedsim.data.intended_use import allows_unknown_targets
 
 _MIN_DISTINCT_VALUES = 6
 _USUAL_CODE = re.compile(r"9[9.]*[89]|8[8.]+8|255|32767|65535|2147483647|4294967295")
@@ -41,3 +45,29 @@ def find_likely_codes(values: Vector) -> Iterator[float]:
         is_usual = code <= 0 or _USUAL_CODE.fullmatch(f"{code:.10g}")
         if gap > (3 if is_usual else 100) * np.ptp(inner) or is_only_negative:
             yield code
+
+
+def list_likely_codes(values: Vector) -> list[float]:
+    """Return the codes that show one after the other, as -999 does once -9999 is gone."""
+    codes: list[float] = []
+    while found := list(find_likely_codes(values)):
+        codes += found
+        values = values[~np.isin(values, found)]
+    return codes
+
+
+def reject_codes_in_arrays(arrays: Mapping[str, npt.NDArray[Any]]) -> None:
+    """Raise ScenarioError for a likely code in a column of `x`, or among regression targets."""
+    for name in ("x",) if allows_unknown_targets() else ("x", "y"):
+        array = arrays[name]
+        if array.ndim > 2 or array.dtype.kind not in ("fi" if name == "x" else "f"):
+            continue
+        columns = array.reshape(len(array), -1)
+        ends = np.array([columns.min(axis=0), columns.max(axis=0)], np.float64)
+        # Arrays are often scaled, and may hold pixels, tokens or masked targets, whose extremes recur.
+        is_suspect = (ends % 1 == 0) & ((ends < -1) | ((ends > 255) & (array.dtype.kind == "f"))) & (ends != -100)
+        for index in np.flatnonzero(is_suspect.any(axis=0)):
+            for code in set(find_likely_codes(columns[:, index].astype(np.float64))) & {*ends[is_suspect]}:
+                problem = f"{code:.15g} recurs far outside all other values in column {index} of {name}"
+                advice = "if it marks a missing reading, fill it or leave such rows out; otherwise set"
+                refuse_new_run(f"data.missing_values: {problem}; {advice} `missing_values: []`")

@@ -22,6 +22,9 @@ _ID_NAME = re.compile(
     r"(?i:(^|[\s_.-])(id|row|nr)|[\s_.-]no|^(row[\s_.-]?)?index|^#|^id[\s_.-].+"
     r"|^(case|customer|patient|record|row|sample|serial|subject|user)[\s_.-]?(id|no|num|number))$|[a-z]I[dD]$"
 )
+_ENTITY_ID_NAME = re.compile(
+    r"(?i:(^|[\s_.-])id$|^id[\s_.-]|^(customer|item|patient|product|store|user)id$)|[a-z]I[dD]$"
+)
 _MEASURED_NAME = re.compile(
     r"(?i)(^|[\s_.-])(age|year|price|amount|dose|weight|height|length|size|score|temperature)s?($|[\s_.(-])"
 )
@@ -35,13 +38,26 @@ def is_row_id(name: str, values: Vector) -> bool:
     if len(values) < _MIN_ROWS or not np.array_equal(values, np.floor(values)):
         return False
     if _ID_NAME.search(name):
-        # A frame's features are float32, in which neighboring long IDs have become equal.
+        # A dataset's features are float32, in which neighboring long IDs have become equal.
         is_rounded = bool(np.spacing(values.max()) > 1) and values.dtype == np.float32
         return is_rounded or has_mostly_distinct_values(len(np.unique(values)), len(values))
     # A short table may well list each value of a range once.
     if _MEASURED_NAME.search(name) or (values.min() > 1 and len(values) < _MIN_SERIAL_NUMBERS):
         return False
     return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
+
+
+def is_named_like_an_id(name: str) -> bool:
+    """Return whether a name is like `product_id`. A `seat_row` or `visits_no` may be a quantity."""
+    return bool(_ENTITY_ID_NAME.search(name))
+
+
+def is_numeric_id(name: str, values: Vector) -> bool:
+    """Return whether more than two whole numbers are named like an ID."""
+    if not is_named_like_an_id(name):
+        return False
+    distinct = np.unique(values[np.isfinite(values)])
+    return len(distinct) > 2 and np.array_equal(distinct, np.floor(distinct))
 
 
 def find_label_columns(
@@ -54,7 +70,7 @@ def find_label_columns(
 
 
 def find_revealing_columns(columns: Mapping[str, Vector], y: Vector, label: str | None) -> dict[str, str]:
-    """Return the row IDs and the label's other columns among the features of a frame, each with the reason."""
+    """Return the row IDs and the label's other columns in a Hugging Face dataset, each with the reason."""
     reasons = {name: ROW_ID for name, values in columns.items() if is_row_id(name, values)}
     if y.ndim == 1 and y.dtype.kind in "fiub":
         features = [FeatureColumn(name, values) for name, values in columns.items()]

@@ -8,7 +8,6 @@ from contextlib import suppress
 import numpy as np
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.wording import join_names_for_message
@@ -26,15 +25,19 @@ from fedsim.data.reading.table_options import TableOptions
 from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
+    follow_dates,
     has_one_hot_label,
     is_forecast,
+    leaves_split_open,
     list_excluded,
     list_id_columns,
     list_labels,
     list_named_features,
     list_named_inputs,
     list_time_columns,
+    name_table,
     parse_table,
+    spell_time_key,
     splits_by_time,
 )
 from fedsim.data.reading.table_pooled_split import mark_rows_from
@@ -169,7 +172,7 @@ def find_unscaled_pixels(config: TableOptions, folder: str) -> Iterator[tuple[st
         return
     x = np.array(columns)
     if len(x) >= MIN_PIXELS and 127 < x.max() <= 255 and x.min() >= 0 and np.array_equal(x, np.floor(x)):
-        text = f"{resolve_path(config.path, folder)}: {len(x)} columns hold whole numbers from 0 to 255, as images do"
+        text = f"{name_table(config, folder)}: {len(x)} columns hold whole numbers from 0 to 255, as images do"
         yield (
             "divide_by",
             f"{text}: write `divide_by: 255` to train on [0, 1], or `divide_by: 1` to keep the values unchanged",
@@ -182,27 +185,34 @@ def find_table_warnings(
     """Yield warnings about dropped columns and rows, and about likely mistakes."""
     with suppress(ScenarioError):  # Validation or the run reports it.
         table = parse_table(config, folder)
+        if table.dates and leaves_split_open(config):
+            config = follow_dates(config, table.dates)
         yield from table.warnings
-        if config.prompt == "instruction" and "input" in table.dropped_columns:
-            yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
         label = table.label
         table, split = split_table(config, table, seed, folder, answers, None)
         table, untrained = drop_untrained_features(table, split, list_named_inputs(config))
         if untrained:
             table.announced.update(untrained)
             yield "features", describe_untrained_features(untrained)
-        yield from find_test_set_warnings(config, table, split)
-        if config.window is not None:
-            yield from _find_window_warnings(config, table, split)
+        yield from find_split_warnings(config, table, split)
         if config.label is None or table.more_labels:
             return
         if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
             yield from (("label", text) for text in find_target_warnings(split))
 
 
+def find_split_warnings(config: TableOptions, table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
+    """Yield the warnings about the prompts, the test set and the windows."""
+    if config.prompt == "instruction" and "input" in table.dropped_columns:
+        yield "input", "the column 'input' is not used; set `input: input` to add it to the prompts"
+    yield from find_test_set_warnings(config, table, split)
+    if config.window is not None:
+        yield from _find_window_warnings(config, table, split)
+
+
 def _find_window_warnings(config: TableOptions, table: ParsedTable, split: Partitioned) -> Iterator[tuple[str, str]]:
-    if table.sorted_by is not None:
-        yield "time", f"is not set, so windows may span breaks in the recording; set `time: {table.sorted_by[0]}`"
+    if table.dates and config.time is None:
+        yield "time", f"is not set, so windows may span breaks in the recording; set {spell_time_key(table.dates[0])}"
     if config.short_clients == "drop" and table.client is not None:
         kept = set(np.unique(table.client.values).tolist())
         if short := [repr(name) for index, name in enumerate(table.client.texts or ()) if index not in kept]:

@@ -98,7 +98,7 @@ class ParsedTable:
     kept : which rows of each file remain, if some were dropped.
     more_labels : the further columns of a target that has several, such as the time of an event.
     ticks : if the rows have been sorted by time, a rising number for each that skips a value at a break.
-    sorted_by : an undeclared column of timestamps that follows the order of the rows, and whether it rises.
+    dates : the values that `time` could have, if it is unset and the table has dates.
     recordings : if the rows have been sorted by time, the rising number of the recording of each.
     time_format, time_steps : how the times were read, and `RowOrder.steps`.
     times : each row's time, if a column gives it.
@@ -107,7 +107,7 @@ class ParsedTable:
     label_columns : the names of the file's columns that make up the target.
     left_out : the reason for each column that is not used because it could reveal the label.
     early_test_rows : says which rows of the test file are no later than their recording's training rows, if any.
-    announced : the features for whose lack of training values a warning has been given.
+    announced : the warnings that have been given, and the features that they named for a lack of training values.
     """
 
     features: tuple[FeatureColumn, ...]
@@ -120,7 +120,7 @@ class ParsedTable:
     kept: tuple[Mask, ...] = ()
     more_labels: tuple[LabelColumn, ...] = ()
     ticks: Ints | None = None
-    sorted_by: tuple[str, bool] | None = None
+    dates: tuple[tuple[str, ...], ...] = ()
     recordings: Ints | None = None
     time_format: str | None = None
     time_steps: tuple[float, ...] = ()

@@ -155,6 +155,14 @@ def drop_untrained_features(
     return replace(table, features=features), names
 
 
+def describe_gaps(features: Sequence[FeatureColumn]) -> str:
+    """Return how many cells `missing: impute` fills, with the most incomplete columns first, or "" for none."""
+    counts = {one.name: int(np.isnan(one.values).sum()) for one in features if not one.is_id}
+    names = sorted(filter(counts.get, counts), key=counts.__getitem__, reverse=True)
+    shares = (f"{100 * counts[name] / len(features[0].values):.3g}% of {name!r}" for name in names)
+    return f"{count_noun(sum(counts.values()), 'cell')}: {join_names_for_message(shares)}" if names else ""
+
+
 def describe_untrained_features(names: Sequence[str]) -> str:
     """Return the warning about the features that `drop_untrained_features` left out."""
     return f"columns not used, because no training row has a value: {join_names_for_message(names)}"

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedsim.data.reading.dataframes import UNNAMED_COLUMN_PREFIX, convert_decimals_to_floats, is_numeric_column
 from fedsim.tabular.cells import find_matching_columns, read_cells, select_columns
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
@@ -20,10 +19,12 @@ from fedsim.tabular.numbers import DecimalMark, NumberParser
 from fedsim.tabular.parquet import is_parquet, read_frame
 from fedsim.tabular.table_column import TableColumn as TableColumn
 from fedsim.tabular.table_column import has_final_semicolons, parse_text_column, strip_final_semicolons
-from fedsim.tabular.text_column import TextColumn
 
 if TYPE_CHECKING:
     import pandas as pd
+
+UNNAMED_COLUMN_PREFIX = "Unnamed: "
+"""The prefix that pandas gives to a column without a name, which is usually an index saved by `to_csv`."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +35,8 @@ class TableFile:
     ----------
     names : the column names. As in pandas, the unnamed column k is called "Unnamed: k".
     cells : a function that returns the raw text of a column's cells, given the column's index.
-    lines : the line number of each row; None for Parquet.
+    peek : returns some rows of a column without parsing it, or nothing if its type is that of numbers.
+    lines : the line number of each row; None for Parquet and frames.
     warnings : pairs of a key under `data` and a warning about how the file was read. The key None is the file's.
     header_hint : advice to add to an error about a missing column.
     """
@@ -44,6 +46,7 @@ class TableFile:
     num_rows: int
     column: Callable[[int], TableColumn]
     cells: Callable[[int], list[str]]
+    peek: Callable[[int, Sequence[int]], list[str]]
     lines: Any = None
     warnings: tuple[tuple[str | None, str], ...] = ()
     header_hint: str = ""
@@ -84,8 +87,14 @@ def open_table(
     if cells.quote_warning:
         advice = "set `data.quoting: true` if quotes enclose cells, or `false` if they are part of the text"
         warnings.append(("quoting", f"{path}: {cells.quote_warning}; {advice}"))
+
+    def peek(index: int, rows: Sequence[int]) -> list[str]:
+        return cells.columns[index].take(rows)
+
     count = len(cells.lines)
-    return TableFile(path, names, count, column, cells.get_column, cells.lines, tuple(warnings), cells.header_hint)
+    return TableFile(
+        path, names, count, column, cells.get_column, peek, cells.lines, tuple(warnings), cells.header_hint
+    )
 
 
 def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
@@ -108,16 +117,35 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
     return replace(file, cells=texts)
 
 
-def open_frame(frame: pd.DataFrame, wanted: Sequence[str], path: Path) -> TableFile:
+def open_frame(
+    frame: pd.DataFrame,
+    wanted: Sequence[str],
+    path: Path,
+    decimal: DecimalMark | None = None,
+    *,
+    parses_text: bool = False,
+) -> TableFile:
     """Return a frame as a table that messages call `path`. The `wanted` columns may be part of its index."""
+    from fedsim.tabular.frame_columns import SeriesColumn, convert_series, holds_numbers, parse_series
+
     frame = _move_index_to_columns(frame.rename(columns=str), wanted)
     names = tuple(map(strip_and_normalize_unicode, frame.columns))
 
     def column(index: int) -> TableColumn:
-        converted = convert_decimals_to_floats(frame.iloc[:, [index]].infer_objects())
-        return _convert_parquet_column(names[index], converted.iloc[:, 0])
+        if parses_text:
+            return parse_series(names[index], frame.iloc[:, index], path, decimal)
+        return convert_series(names[index], frame.iloc[:, index])
 
-    return TableFile(path, names, len(frame), column, lambda index: column(index).cells.tolist())
+    def cells(index: int) -> list[str]:
+        series = frame.iloc[:, index]
+        if series.dtype == object:  # A cell may be a list of chat messages.
+            series = series.map(format_text_cell, na_action="ignore")
+        return SeriesColumn(series).tolist()
+
+    def peek(index: int, rows: Sequence[int]) -> list[str]:
+        return [] if holds_numbers(frame.iloc[:, index]) else SeriesColumn(frame.iloc[:, index]).take(rows)
+
+    return TableFile(path, names, len(frame), column, cells, peek)
 
 
 def _move_index_to_columns(frame: pd.DataFrame, wanted: Sequence[str]) -> pd.DataFrame:
@@ -125,19 +153,3 @@ def _move_index_to_columns(frame: pd.DataFrame, wanted: Sequence[str]) -> pd.Dat
     in_index = [name for name in frame.index.names if isinstance(name, str) and normalize_column_name(name) in keys]
     in_index = [name for name in in_index if name not in frame.columns]
     return frame.reset_index(in_index) if in_index else frame
-
-
-def _convert_parquet_column(name: str, series: pd.Series[Any]) -> TableColumn:
-    from pandas.api.types import infer_dtype
-
-    if infer_dtype(series) == "boolean":  # Booleans with missing values arrive as objects.
-        series = series.astype("boolean")
-    present = series.notna().to_numpy()
-
-    @TextColumn
-    def cells() -> list[str]:
-        return [str(value) if is_present else "" for value, is_present in zip(series.tolist(), present, strict=True)]
-
-    if is_numeric_column(series):
-        return TableColumn(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)
-    return TableColumn(name, np.full(len(series), np.nan), present, cells)

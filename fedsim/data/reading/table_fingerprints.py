@@ -18,13 +18,18 @@ def fingerprint_table(table: ParsedTable, split: Partitioned, *, has_windows: bo
     columns = sorted(table.features, key=lambda feature: feature.name)
     if not split.num_classes:
         columns += [FeatureColumn(label.name, label.values) for label in table.labels]
-    rows = reduce(combine, map(_hash_cells, columns))
+    rows = hash_columns(columns)
     if not has_windows:
         return Fingerprints(rows, rows[list_test_rows(split)])
     # A rounded reading recurs by chance, so a row is known by itself and the seven before it.
     for distance in (1, 2, 4):
         rows = combine(rows, np.roll(rows, distance))
     return Fingerprints(rows, rows[list_test_rows(split)], training=rows[split.order])
+
+
+def hash_columns(columns: list[FeatureColumn]) -> Hashes:
+    """Return a hash of each row."""
+    return reduce(combine, map(_hash_cells, columns))
 
 
 def _hash_cells(column: FeatureColumn) -> Hashes:

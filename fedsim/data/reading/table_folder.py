@@ -56,6 +56,10 @@ def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds
     def cells(index: int) -> list[str]:
         return [cell for file in files for cell in file.cells(find_column(file, names[index], key))]
 
+    def peek(index: int, rows: Sequence[int]) -> list[str]:
+        first = files[0]
+        return first.peek(index, [row % first.num_rows for row in rows]) if index < len(first.names) else []
+
     warnings = [warning for file in files for warning in file.warnings]
     if unread := describe_other_entries(folder):
         warnings.append((None, f"{folder}: {unread}"))
@@ -68,6 +72,7 @@ def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds
         sum(file.num_rows for file in files),
         column,
         cells,
+        peek,
         warnings=tuple(warnings),
         parts=tuple(files),
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import compress
 from typing import Any
@@ -11,14 +12,13 @@ import numpy as np
 
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.client_names import DataUsers
-from fedsim.core.config.input_files import resolve_path
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.label_scale import LabelScale
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.dataframes import CLIENT_ID_ARRAY
+from fedsim.data.reading.arrays import CLIENT_ID_ARRAY, partition_arrays
 from fedsim.data.reading.normalization import normalize_data
 from fedsim.data.reading.revealed_labels import describe_left_out
 from fedsim.data.reading.table_columns import (
@@ -34,6 +34,7 @@ from fedsim.data.reading.table_encoding import (
     apply_encodings,
     compute_fill,
     count_ids,
+    describe_gaps,
     describe_untrained_features,
     drop_untrained_features,
     fit_encodings,
@@ -41,15 +42,18 @@ from fedsim.data.reading.table_encoding import (
 )
 from fedsim.data.reading.table_fingerprints import fingerprint_table
 from fedsim.data.reading.table_gaps import fill_gaps, fit_client_fills
-from fedsim.data.reading.table_options import TableOptions
+from fedsim.data.reading.table_options import FrameTable, TableOptions
 from fedsim.data.reading.table_order import number_combinations
 from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
+    follow_dates,
     has_one_hot_label,
     has_pooled_split,
     is_forecast,
+    leaves_split_open,
     list_named_inputs,
+    name_table,
     parse_table,
     splits_by_time,
     uncache_if_large,
@@ -77,10 +81,20 @@ log = logging.getLogger(__name__)
 
 
 def load_table(
-    config: TableOptions, seed: int, folder: str, answers: str | None, validation: float | None
+    config: TableOptions,
+    seed: int,
+    folder: str,
+    answers: str | None,
+    validation: float | None,
+    review: Callable[[TableOptions, ParsedTable, Partitioned], None] | None = None,
 ) -> Partitioned:
-    """Return the examples. The fraction `validation` replaces the test set before rows are scaled and cut."""
+    """Return the examples. The fraction `validation` replaces the test set before rows are scaled and cut.
+
+    `review` sees the split rows.
+    """
     whole = parse_table(config, folder)
+    if whole.dates and leaves_split_open(config):
+        config = follow_dates(config, whole.dates)
     uncache_if_large(whole)
     if whole.left_out:
         log.warning("data.features: note: %s", describe_left_out(whole.left_out))
@@ -99,6 +113,10 @@ def load_table(
     if not table.announced.issuperset(untrained):
         table.announced.update(untrained)
         log.warning("data.features: warning: %s", describe_untrained_features(untrained))
+    if review is not None:
+        review(config, table, split)
+    if config.missing == "impute" and not config.text_columns and (filled := describe_gaps(table.features)):
+        log.warning("data.missing: note: filled %s", filled)
     split = replace(split, data_users=users)
     split = replace(split, fingerprints=fingerprint_table(table, split, has_windows=config.window is not None))
     ids = None if find_client_column(config, folder) is None else split.names_of_clients
@@ -110,6 +128,10 @@ def load_table(
     details: dict[str, Any] = {}
     if config.window is not None:
         details = {"time_format": table.time_format, "time_steps": table.time_steps}
+    if isinstance(config, FrameTable):
+        # A scenario does not show which of its keys went to the user's function instead.
+        keys = serialize_config_value(config, later=False)
+        details["table"] = {key: keys[key] for key in keys if key not in ("dataset", "path", "test_path", "partition")}
     if has_one_hot_label(config):
         details["label_columns"] = table.label_columns
     if carries_readings(config):
@@ -310,7 +332,7 @@ def split_rows(config: TableOptions, table: ParsedTable, seed: int, folder: str,
     has_owners = config.window is not None or find_client_column(config, folder) is not None
     pooled = partition_arrays(
         arrays,
-        str(resolve_path(config.path, folder)),
+        name_table(config, folder),
         clients=config.clients,
         partition=Natural(column=CLIENT_ID_ARRAY) if has_owners else config.partition,
         time_gap=(config.gap or 0) if splits_by_time(config) else None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from annotated_types import Ge, Gt, Le, Len, Lt, MinLen
 
@@ -16,9 +16,14 @@ from fedsim.data.reading.normalization import ChannelStatistics
 from fedsim.data.time_split import SplitBy
 from fedsim.tabular.numbers import DecimalMark
 
+if TYPE_CHECKING:
+    from fedsim.data.reading.table_columns import ParsedTable
+    from fedsim.data.reading.table_file import TableFile
+
+Codes = tuple[float | str, ...]
 LabelValue = str | int | float | bool
 MissingValuePolicy = Literal["error", "drop", "impute"]
-RepeatedTimes = Literal["auto", "error", "first", "last", "mean"]
+RepeatedTimes = Literal["auto", "ordered", "error", "first", "last", "mean"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,7 +38,8 @@ class TableOptions(DatasetConfig):
     may be a pattern, such as `label:*`. It is required, except for a language model."""
     features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
     """The input columns, by name or pattern, or `all`. Text columns are one-hot encoded. The default is every named
-    column of numbers. Row IDs and the other columns of a one-hot label are used only if they are listed by name."""
+    column of numbers. Row IDs, numbers with a name such as `product_id`, and the other columns of a one-hot label are
+    used only if they are listed by name."""
     exclude: Annotated[str, MinLen(1)] | tuple[str, ...] | None = field(default=None, metadata=ADDED_LATER)
     """Columns that are no features, even if `features` has them. In a pattern such as `label:*`, `*` stands for any
     text, and `?` for one character."""
@@ -85,9 +91,9 @@ class TableOptions(DatasetConfig):
     a gap before a recording's first reading gets the median of the client's training rows, or its most frequent
     category. A client without any reading gets that of all clients, with a warning. The rows of `test_path` are
     recordings of their own."""
-    missing_values: tuple[float | str, ...] | None = field(default=None, metadata=ADDED_LATER)
-    """Codes that mean a missing feature or label, such as `[-200, ERR]`. It is required if a number recurs far
-    outside all others. `[]` says that there are no codes."""
+    missing_values: Codes | Mapping[str, Codes] | None = field(default=None, metadata=ADDED_LATER)
+    """Codes that mean a missing feature or label, by column or pattern as in `{kelvin: [0]}`, or for all columns as in
+    `[-200, ERR]`. It is required if a number recurs far outside all others. `[]` says that there are no codes."""
     rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=ADDED_LATER)
     """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class.
     By default, a label loses a final period if it also occurs without one. This key is required for `?`, `NA` and
@@ -138,9 +144,10 @@ class TableOptions(DatasetConfig):
     of day pass midnight, or dates without a year pass New Year."""
     repeated_times: RepeatedTimes = field(default="auto", metadata=ADDED_LATER)
     """What to do with the rows of a recording that have the same time: stop with an error, keep the first or the last
-    in the file, or average their numbers. `auto` keeps all rows, but is an error with `window`. `mean` keeps the first
-    category or class. The key applies before `missing`, so `first` and `last` may keep a row with a gap, whereas `mean`
-    skips missing readings."""
+    in the file, or average their numbers. `auto` keeps all rows, and their order in the file does not change the test
+    set. `ordered` keeps them too, and takes that order for their order in time. Both are an error with `window`. `mean`
+    keeps the first category or class. The key applies before `missing`, so `first` and `last` may keep a row with a
+    gap, whereas `mean` skips missing readings."""
     recording: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The column that tells a client's recordings apart, such as its machines. Each is split by time, and no window
     spans two. It is no feature by default."""
@@ -150,10 +157,11 @@ class TableOptions(DatasetConfig):
     must omit them too. A tuning trial has fewer training rows, so it may leave out further clients. It then rejects
     such a list, unless you shorten the window or remove those clients from both the log and the list."""
     split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
-    """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows. It is the
-    default with `time`, `recording` or `window`, if the rows follow a column of timestamps, and if they overlap, as
-    lags do. Otherwise they are drawn at `random`. Under `test_rows: pooled`, `time` takes the latest of all rows, and
-    the key `time` alone does not choose it."""
+    """`time` takes the test set, `validation` and `test_per_client` from the end of each client's rows, which without
+    the key `time` must be stored in order. It is the default with `time`, `recording` or `window`, and if the rows
+    overlap, as lags do. If this key is unset, a column of dates or times of day serves as `time`. Otherwise the rows
+    are drawn at `random`. Under `test_rows: pooled`, `time` takes the latest of all rows, and the key `time` alone does
+    not choose it."""
     gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
     """In a split by time, the number of rows that are left out before each held-out part. By default, it is the length
     of their overlap, or 0."""
@@ -183,3 +191,11 @@ class TableOptions(DatasetConfig):
         """The names of the columns to tokenize, by their keys."""
         named = {key: getattr(self, key) for key in ("text", "prompt", "response", "text_pair", "input")}
         return {key: name for key, name in named.items() if name is not None}
+
+
+@dataclass(frozen=True, kw_only=True)
+class FrameTable(TableOptions):
+    """A table whose training and test `files` are open frames. It has its own cache, which ends with them."""
+
+    files: tuple[TableFile, ...] = field(default=(), repr=False, metadata={"internal": True})
+    parsed: dict[str, ParsedTable] = field(default_factory=dict, repr=False, metadata={"internal": True})

@@ -18,7 +18,7 @@ BREAK_FACTOR = 1.5
 class TimeOptions:
     """The keys that order the rows. Without `columns` of times, the rows are in order and evenly spaced.
 
-    `repeated="auto"` keeps all rows of one time.
+    `auto` and `ordered` keep all rows of one time.
     """
 
     columns: tuple[str, ...] = ()
@@ -76,7 +76,7 @@ def order_rows(times: Vector | None, recordings: Ints, options: TimeOptions) -> 
     ticks = np.empty(len(order), np.int64)
     ticks[order] = np.cumsum(increments)
     is_kept = np.ones(len(order), bool)
-    if options.repeated != "auto":
+    if options.repeated not in ("auto", "ordered"):
         is_kept[order] = np.roll(increments, -1 if options.repeated == "last" else 0) > 0
     extremes = sorted({min(medians), max(medians)}) if medians else []
     return RowOrder(recordings, ticks, is_kept, tuple(extremes))

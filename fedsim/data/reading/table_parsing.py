@@ -1,23 +1,29 @@
-"""Find and parse the files of `dataset: table`, and keep the latest result."""
+"""Open and parse a table's files or frames, and keep the latest result."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
+
+import numpy as np
 
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.intended_use import allows_unknown_targets
 from fedsim.data.partitions.iid import Iid
+from fedsim.data.partitions.indices import find_indices
 from fedsim.data.reading.column_parser import TableParser
-from fedsim.data.reading.table_columns import ColumnError, ParsedTable
-from fedsim.data.reading.table_file import open_table
+from fedsim.data.reading.table_columns import ColumnError, ParsedTable, find_column
+from fedsim.data.reading.table_file import TableFile, open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
-from fedsim.data.reading.table_options import RepeatedTimes, TableOptions
-from fedsim.data.reading.table_order import TimeOptions
+from fedsim.data.reading.table_options import FrameTable, RepeatedTimes, TableOptions
+from fedsim.data.reading.table_order import TimeOptions, number_combinations
+from fedsim.data.reading.table_times import count_steps, find_dates
+from fedsim.tabular.cells import select_columns
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
 
@@ -30,28 +36,84 @@ the options and the files' hashes."""
 
 
 def parse_table(config: TableOptions, folder: str) -> ParsedTable:
-    """Parse the table files, or return the cached result. Raise ColumnError for any problem."""
-    paths = resolve_paths(config, folder)
+    """Parse the table, or return the cached result. Raise ColumnError for any problem."""
+    members = _list_members(config, folder)
+    hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in members for path in members[key]]
+    source = members, hashes, _get_dialect(config), config.decimal, is_loading_saved_scenario()
+    identity = repr((source, _list_parser_options(config, folder)))
+    # These keys matter only if the table has dates.
+    dated_identity = repr((identity, config.split_by, leaves_split_open(config)))
+    cache = config.parsed if isinstance(config, FrameTable) else _last_parsed
+    if table := cache.get(identity) or cache.get(dated_identity):
+        return table
+    cache.clear()
+    files = open_files(config, folder)
+    ignores_dates = config.time is None and config.split_by == "random"
+    with _naming_keys(config, folder):
+        dates = () if config.time or ignores_dates else find_dates(files[0], _list_free_columns(config, files[0]))
+        if dates and splits_by_time(config) and not is_loading_saved_scenario():
+            _require_rows_in_order(config, files[0], dates, find_client_column(config, folder))
+        followed = follow_dates(config, dates) if dates and leaves_split_open(config) else config
+        options = _list_parser_options(followed, folder)
+        try:
+            table = replace(TableParser(files, *options).parse(), dates=dates)
+        except ColumnError as error:
+            if followed is not config and error.key == "time":
+                raise ColumnError("time", f"{error.message}; {advise_on_found_dates(dates[0])}") from None
+            raise
+    cache[dated_identity if dates or ignores_dates else identity] = table
+    if followed is not config:
+        cache[repr((source, options))] = table
+    return table
+
+
+def open_files(config: TableOptions, folder: str) -> list[TableFile]:
+    """Open the training table, and the test table if there is one. Raise ColumnError if they cannot be read."""
+    if isinstance(config, FrameTable):
+        return list(config.files)
+    client = find_client_column(config, folder)
+    members = _list_members(config, folder)
+    first, *others = list_named_columns(config)
+    id_column = client or config.partition.id_column
+    files = []
+    with _naming_keys(config, folder):
+        for key, path in resolve_paths(config, folder).items():
+            parts = [
+                open_table(file, first, id_column, others, _get_dialect(config), config.decimal)
+                for file in members[key]
+            ]
+            if path.is_dir():
+                parts = [join_table_files(path, parts, key, adds_names=client == FILE_COLUMN)]
+            files += parts
+    return files
+
+
+def _list_members(config: TableOptions, folder: str) -> dict[str, list[Path]]:
+    paths = {} if isinstance(config, FrameTable) else resolve_paths(config, folder)
     members = {key: list_table_files(path) if path.is_dir() else [path] for key, path in paths.items()}
     for key, path in paths.items():
         if not path.exists() or not members[key]:
             kind = "is a folder without tables" if path.is_dir() else "does not exist"
             raise ColumnError(key, f"{path} {kind}; expected a CSV, Excel, JSON, JSON Lines or Parquet file")
-    client = find_client_column(config, folder)
-    if client == FILE_COLUMN and not isinstance(config.partition, Iid):
+    if paths and find_client_column(config, folder) == FILE_COLUMN and not isinstance(config.partition, Iid):
         raise ColumnError("partition", f"each file in {paths['path']} is already a client; remove this key")
-    id_column = client or config.partition.id_column
+    return members
+
+
+def _get_dialect(config: TableOptions) -> TableFormatOptions:
     texts = tuple(config.text_columns.values())
     columns = tuple(config.columns) or None
-    dialect = TableFormatOptions(config.encoding, config.delimiter, config.sheet, columns, config.quoting, texts)
-    features = list_named_features(config) or config.features
+    return TableFormatOptions(config.encoding, config.delimiter, config.sheet, columns, config.quoting, texts)
+
+
+def _list_parser_options(config: TableOptions, folder: str) -> tuple[Any, ...]:
     time = TimeOptions(
         list_time_columns(config), config.time_format, config.max_step, config.recording, choose_repeated_times(config)
     )
-    options = (
+    return (
         list_labels(config),
-        id_column,
-        features,
+        find_client_column(config, folder) or config.partition.id_column,
+        list_named_features(config) or config.features,
         config.missing,
         config.rename_labels,
         config.text_columns,
@@ -61,36 +123,74 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         config.missing_values,
         list_excluded(config),
         has_one_hot_label(config),
-        allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or texts),
+        allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or config.text_columns),
         _choose_scaling(config),
         list_id_columns(config),
     )
-    hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in paths for path in members[key]]
-    identity = repr((members, hashes, dialect, config.decimal, options, is_loading_saved_scenario()))
-    table = _last_parsed.get(identity)
-    if table is None:
-        _last_parsed.clear()
-        first, *others = *list_labels(config), *texts
-        names = (
-            first,
-            id_column,
-            (*list_named_inputs(config), *others, *time.columns, *filter(None, [time.recording])),
-        )
-        try:
-            files = []
-            for key, path in paths.items():
-                parts = [open_table(file, *names, dialect, config.decimal) for file in members[key]]
-                if path.is_dir():
-                    parts = [join_table_files(path, parts, key, adds_names=client == FILE_COLUMN)]
-                files += parts
-            table = _last_parsed[identity] = TableParser(files, *options).parse()
-        except ReadError as error:
-            raise _convert_read_error(error, members["path"]) from None
-        except ColumnError as error:
-            if error.key == "client" and config.client is None:
-                raise ColumnError("partition.column", error.message) from None
-            raise
-    return table
+
+
+@contextmanager
+def _naming_keys(config: TableOptions, folder: str) -> Iterator[None]:
+    """Let an error name the key that the user has written."""
+    try:
+        yield
+    except (ReadError, ColumnError) as raised:
+        error = raised
+        if isinstance(error, ReadError):
+            error = _convert_read_error(error, _list_members(config, folder).get("path", []))
+        key = error.key
+        if key == "client" and config.client is None:
+            key = "partition.column"
+        elif key in ("path", "test_path") and isinstance(config, FrameTable):
+            key = "dataset"
+        raise ColumnError(key, error.message) from None
+
+
+def _list_free_columns(config: TableOptions, file: TableFile) -> list[int]:
+    roles = config.client, config.partition.id_column, config.recording, *config.text_columns.values()
+    taken = {index for name in (*list_labels(config), *roles) if name for index in select_columns(file.names, name)}
+    return [index for index in range(len(file.names)) if index not in taken]
+
+
+def leaves_split_open(config: TableOptions) -> bool:
+    """Return whether no key says which rows are the test set."""
+    has_test_set = config.test_path is not None or find_indices(config.partition) is not None
+    return config.split_by is None and not (is_series(config) or has_pooled_split(config) or has_test_set)
+
+
+def follow_dates(config: TableOptions, dates: tuple[tuple[str, ...], ...]) -> TableOptions:
+    """Return the keys with the `time` that `find_dates` has found. Raise ColumnError if it found several."""
+    if len(dates) > 1:
+        problem = f"the columns {' and '.join(repr(names[0]) for names in dates)} hold dates or times"
+        advice = f"name the one that says when a row was recorded, as in `data.time: {dates[0][0]}`"
+        raise ColumnError("time", f"{problem}; {advice}, or set `data.split_by: random`")
+    # The user has chosen the rows of a test file.
+    return replace(config, time=dates[0], test_rows=config.test_rows if config.test_path is None else "per_client")
+
+
+def spell_time_key(names: tuple[str, ...]) -> str:
+    """Return the key `time` with these columns, for a message."""
+    return f"`data.time: {names[0] if len(names) == 1 else list(names)}`"
+
+
+def advise_on_found_dates(names: tuple[str, ...]) -> str:
+    """Return what to add to an error about a column of dates that no key names."""
+    return f"a key for these dates also needs {spell_time_key(names)}, and `data.split_by: random` ignores them"
+
+
+def _require_rows_in_order(
+    config: TableOptions, file: TableFile, dates: tuple[tuple[str, ...], ...], client: str | None
+) -> None:
+    """Refuse to take the rows' order for their order in time if the dates contradict it."""
+    groups = {"client": client or config.partition.id_column, "recording": config.recording}
+    codes = [file.column(find_column(file, name, key)).cells.factorize()[1] for key, name in groups.items() if name]
+    recordings = number_combinations(np.zeros(file.num_rows, np.int64), *codes)
+    counts = (count_steps(file.column(file.names.index(names[0])), recordings) for names in dates)
+    # `split_by: time` vouches for times that start again, but not for a file that runs backward.
+    if all(falls >= (10 * max(1, rises) if config.split_by else 1) for rises, falls in counts):
+        advice = "" if config.split_by else ", or `data.split_by: time` if the earliest row comes first"
+        problem = f"the rows are not in the order of the dates in {dates[0][0]!r}"
+        raise ColumnError("time", f"{problem}; set {spell_time_key(dates[0])} to sort them{advice}")
 
 
 def _choose_scaling(config: TableOptions) -> Literal["channel", "client"] | None:
@@ -147,6 +247,17 @@ def list_named_inputs(config: TableOptions) -> tuple[str, ...]:
     return *list_named_features(config), *list_id_columns(config)
 
 
+def list_named_columns(config: TableOptions) -> tuple[str, ...]:
+    """Return the names or patterns of all columns that have a role, the label first."""
+    others = *list_time_columns(config), config.recording, config.client, config.partition.id_column
+    return *list_labels(config), *config.text_columns.values(), *list_named_inputs(config), *filter(None, others)
+
+
+def name_table(config: TableOptions, folder: str) -> str:
+    """Return what messages call the training table."""
+    return str(config.path if isinstance(config, FrameTable) else resolve_path(config.path, folder))
+
+
 def has_one_hot_label(config: TableOptions) -> bool:
     """Return whether the label columns stand for the classes of one label."""
     return config.one_hot_label
@@ -181,7 +292,12 @@ def splits_by_time(config: TableOptions) -> bool:
 
 def choose_repeated_times(config: TableOptions) -> RepeatedTimes:
     """Return `repeated_times`. Windows cannot keep all rows, because each of their steps is one time."""
-    return "error" if config.repeated_times == "auto" and config.window is not None else config.repeated_times
+    if config.window is not None and config.repeated_times in ("auto", "ordered"):
+        return "error"
+    # Only a split client by client can part the rows of one time.
+    if config.repeated_times == "auto" and (has_pooled_split(config) or not splits_by_time(config)):
+        return "ordered"
+    return config.repeated_times
 
 
 def carries_readings(config: TableOptions) -> bool:

@@ -6,47 +6,41 @@ The parser is imported on demand, because a small table without times loads fast
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import reduce
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.data.reading.table_file import TableColumn, TableFile, open_frame
-from fedsim.tabular.errors import ReadError
-from fedsim.tabular.numbers import Vector
+from fedsim.data.reading.table_file import TableColumn, TableFile
+from fedsim.tabular.numbers import Vector, normalize_number_text
 from fedsim.tabular.text_column import Ints
 from fedsim.tabular.time_parts import join_time_columns
 
 if TYPE_CHECKING:
-    import pandas as pd
-
-    from fedsim.data.reading.dataframes import ColumnNames
     from fedsim.tabular.times import Times
 
-_TIME_NAME = re.compile(
-    r"(?i:(^|[\s_.-])(timestamp|datetime|date|time|ts|unix|unixtime)($|[\s_.(-]))|[a-z](Time|Timestamp|Date|At|_at)$|^t$"
-)
 _TIME_TEXT = re.compile(r"\d+[-/. ]\w+[-/. ]\d|\d\d?:\d\d|\d{4}[-/]\d\d?\b|[A-Za-z]+ \d\d?, \d")
-_DATE_PARTS = "year", "month", "day", "hour", "minute", "second"
+_CLOCK_TEXT = re.compile(r"\s*\d\d?:\d\d")
 _FORMAT_KEY = "data.time_format"
 _KEEP_ORDER = "replace `data.time` with `data.split_by: time` if the earliest row comes first"
 _MAX_SHARE_OF_FALLS = 0.35
 """Weekly dates such as 27.06 fall in a quarter of their steps as numbers, and shuffled rows in half."""
-_SAMPLE_ROWS = 5000
-_SAMPLE_COLUMNS = 20
+_PEEKED_ROWS = 15
+_SAMPLE_ROWS = 200
+_MIN_SHARE_OF_DATES = 0.9
+"""A column with more gaps or other texts, such as a date of death, does not say when each row was recorded."""
 
 
 def read_times(
     columns: Sequence[TableColumn], format: str | None, recordings: Ints, describe_row: Callable[[int], str]
 ) -> Times:
     """Return dates in seconds or numbers as they are, and perhaps a warning. Raise TimeError if they are unreadable."""
-    from fedsim.tabular.times import CycleError, TimeError, find_jump_back, parse_times
+    from fedsim.tabular.times import CycleError, TimeError, Times, find_jump_back, parse_times
 
     first, *others = columns
+    if not others and format is None and (seconds := first.cells.to_seconds()) is not None:
+        return Times(seconds, "%Y-%m-%d")
     cells, known = join_time_columns(columns, format) if others else (first.cells.to_arrow(), format)
     numbers = None if others or first.is_text.all() else first.values
     try:
@@ -75,61 +69,50 @@ def looks_like_times(column: TableColumn) -> bool:
     return bool(_TIME_TEXT.match(column.cells.take([int(column.is_text.argmax())])[0].strip()))
 
 
-def find_time_column_of_frame(
-    frame: pd.DataFrame, columns: ColumnNames, numbers: set[str], clients: Ints | None
-) -> tuple[str, bool] | None:
-    """Search a frame's columns and its index as `find_time_column` searches a file."""
-    import pandas as pd
+def find_dates(file: TableFile, candidates: Sequence[int]) -> tuple[tuple[str, ...], ...]:
+    """Return the values that `time` could have: each column of dates, or else of times of day. Numbers never count.
 
-    head = frame.head(_SAMPLE_ROWS)
-    if isinstance(head.index, pd.DatetimeIndex | pd.PeriodIndex):
-        head = head.assign(**{str(head.index.name or "index"): head.index})
-    candidates = [index for index, name in enumerate(head.columns) if name not in (columns.label, columns.client)]
-    if len(head) == 0:
-        return None
-    owners = None if clients is None else np.unique(clients[: len(head)], return_inverse=True)[1]
-    return find_time_column(open_frame(head, (), Path("the frame")), candidates, numbers, owners)
-
-
-def find_time_column(
-    file: TableFile, candidates: Sequence[int], numbers: set[str], clients: Vector | Ints | None
-) -> tuple[str, bool] | None:
-    """Return the name of a column of timestamps by which each client's rows are sorted, and whether they rise.
-
-    The columns in `numbers` are known to hold no dates, and count only if their name suggests a time.
+    The only date goes with the only time of day, unless it has one itself.
     """
-    count = min(file.num_rows, _SAMPLE_ROWS)
-    owners = np.zeros(count) if clients is None else clients[:count]
-    order = np.argsort(owners, kind="stable")
-    for name, times in _list_possible_times(file, candidates, numbers, count):
-        steps = np.diff(np.where(np.isinf(times), np.nan, times)[order])[np.diff(owners[order]) == 0]
-        rises = int((steps > 0).sum())
-        falls = int((steps < 0).sum())
-        # Recordings that follow each other set the time back now and then.
-        if max(rises, falls) >= 10 * max(1, min(rises, falls)):
-            return name, rises > falls
-    return None
+    dates: dict[str, Vector] = {}
+    clocks: list[str] = []
+    for index in candidates:
+        cells = file.peek(index, _spread_rows(file, _PEEKED_ROWS))
+        if 2 * sum(bool(_TIME_TEXT.match(cell.strip())) for cell in cells) <= len(cells):
+            continue
+        import pyarrow
+
+        from fedsim.tabular.times import list_readings
+
+        sample = file.peek(index, _spread_rows(file, _SAMPLE_ROWS))
+        # Numbers such as 1.234.567 are written like dates.
+        texts = [cell if normalize_number_text(cell, "comma") is None else "" for cell in sample]
+        times = max((one[np.isfinite(one)] for one in list_readings(pyarrow.array(texts))), key=len)
+        if len(times) < _MIN_SHARE_OF_DATES * len(sample) or not np.ptp(times):
+            continue
+        if 2 * sum(bool(_CLOCK_TEXT.match(cell)) for cell in sample) > len(sample):
+            clocks.append(file.names[index])
+        else:
+            dates[file.names[index]] = times
+    if len(dates) == len(clocks) == 1 and not any((times % 86400).any() for times in dates.values()):
+        return ((*dates, *clocks),)
+    return tuple((name,) for name in dates or clocks)
 
 
-def _list_possible_times(
-    file: TableFile, candidates: Sequence[int], numbers: set[str], count: int
-) -> Iterator[tuple[str, Vector]]:
-    named = [index for index in candidates if _TIME_NAME.search(file.names[index])]
-    others = [index for index in candidates if file.names[index] not in numbers]
-    for index in dict.fromkeys([*named, *others[:_SAMPLE_COLUMNS]]):
-        # The column may be one that the scenario does not use.
-        with suppress(ReadError):
-            column = file.column(index)
-            readings = [column.values[:count]] if index in named else []
-            if column.is_text[0] and _TIME_TEXT.match(column.cells.take([0])[0].strip()):
-                from fedsim.tabular.times import list_readings
+def _spread_rows(file: TableFile, count: int) -> list[int]:
+    return [int(row) for row in np.linspace(0, file.num_rows - 1, min(count, file.num_rows))]
 
-                readings = list_readings(column.cells.head(count).to_arrow())
-            yield from ((column.name, times) for times in readings)
-    by_name = {file.names[index].lower(): index for index in candidates}
-    if by_name.keys() >= {*_DATE_PARTS[:3]}:
-        with suppress(ReadError):
-            parts = [file.column(by_name[name]) for name in _DATE_PARTS if name in by_name]
-            # Only the order counts, and every part but the year is below 100.
-            times = reduce(lambda earlier, part: 100 * earlier + part, (part.values[:count] for part in parts))
-            yield f"[{', '.join(part.name for part in parts)}]", times
+
+def count_steps(column: TableColumn, recordings: Ints) -> tuple[int, int]:
+    """Return how often a column of dates rises and falls within the recordings, in the reading that falls least."""
+    from fedsim.tabular.times import list_readings
+
+    seconds = column.cells.to_seconds()
+    readings = list_readings(column.cells.to_arrow()) if seconds is None else [seconds]
+    order = np.argsort(recordings, kind="stable")
+    counts = []
+    for times in readings:
+        steps = np.diff(times[order])[np.diff(recordings[order]) == 0]
+        counts.append((np.isnan(times).sum(), int((steps < 0).sum()), int((steps > 0).sum())))
+    _, falls, rises = min(counts)
+    return rises, falls

@@ -8,9 +8,13 @@ from fedsim.core import TargetSpec
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.data.lazy_masks import LazyMasks
 from fedsim.data.partitioned import Partitioned
+from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import Array, has_mostly_distinct_values, list_target_arrays
 
 _MAX_CLASSES_WITH_GAPS = 20
+_MAX_CLASSES_OF_TABLE = 100
+_MAX_CLASSES_OF_VECTORS = 1000
+"""Rows of an array may be embeddings of ImageNet's images."""
 
 
 def explain_doubtful_targets(data: Partitioned, *, fits_steps: bool = False) -> str | None:
@@ -22,7 +26,8 @@ def explain_doubtful_targets(data: Partitioned, *, fits_steps: bool = False) -> 
     if targets.kind == "labels":
         if data.values is None or data.values.dtype.kind not in "iuf":
             return None
-        return _doubt_labels(np.asarray(data.values), sum(map(len, list_target_arrays(data))))
+        values = np.asarray(data.values)
+        return _doubt_labels(values, sum(map(len, list_target_arrays(data))), _may_be_measured(data, values))
     if targets.kind == "binary labels" and _are_one_hot(data):
         advice = "give y.argmax(axis=1), or set a table's `one_hot_label`; for separate labels, set `task.loss: bce`"
         return f"the targets look one-hot, with a single 1 in each row; for one class per example, {advice}"
@@ -90,12 +95,22 @@ def _doubt_class_numbers(values: Array) -> str | None:
     return None
 
 
-def _doubt_labels(values: Array, num_examples: int) -> str | None:
+def _may_be_measured(data: Partitioned, values: Array) -> bool:
+    """Return whether the labels of a user's rows are many, and not numbered from 0 or 1 as classes are."""
+    is_table = isinstance(data, EncodedTable)
+    are_vectors = data.given_arrays is not None and len(data.input_shape) == 1 and data.input_dtype == np.float32
+    if not (is_table or are_vectors) or len(values) <= _MAX_CLASSES_WITH_GAPS:
+        return False
+    is_numbered = values[0] <= 1 and np.ptp(values) < 1.05 * len(values)
+    return not is_numbered or len(values) > (_MAX_CLASSES_OF_TABLE if is_table else _MAX_CLASSES_OF_VECTORS)
+
+
+def _doubt_labels(values: Array, num_examples: int, may_be_measured: bool) -> str | None:
     # Class IDs are nearly consecutive. Measurements, such as weights in grams, leave gaps.
     has_gaps = np.ptp(values) > 2 * len(values)
     is_consecutive = np.ptp(values) < len(values)
     is_distinct = has_mostly_distinct_values(len(values), num_examples) and not is_consecutive
-    if is_distinct or (len(values) > _MAX_CLASSES_WITH_GAPS and has_gaps):
+    if is_distinct or may_be_measured or (len(values) > _MAX_CLASSES_WITH_GAPS and has_gaps):
         numbers = f"{len(values):,} whole numbers from {values[0]:g} to {values[-1]:g}"
         return f"the targets are {numbers}; set `task.loss: mse` for a regression, or `cross_entropy` for classes"
     if len(values) > 2 and values[0] < 0 <= values[1]:

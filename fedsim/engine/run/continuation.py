@@ -16,7 +16,7 @@ from fedsim.run_folder.formats.rounds import read_columns
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.migrations.privacy_noise import planned_less_noise
-from fedsim.run_folder.migrations.readings import list_changed_readings
+from fedsim.run_folder.migrations.readings import has_same_frame_rows, list_changed_readings
 from fedsim.run_folder.migrations.releases import THIS_RELEASE, find_continuing_release
 
 _VERSIONS = "progress.server.in_flight.versions."
@@ -29,6 +29,8 @@ def require_same_reading(metadata: RunMetadata, experiment: Experiment) -> None:
     data = experiment.data
     if changes := dict.fromkeys(list_changed_readings(metadata.stored, describe_data(data), data.num_examples)):
         raise refuse_to_continue(metadata, f"reads the run's data with other {' and '.join(changes)}")
+    if not has_same_frame_rows(metadata.stored, data):
+        raise refuse_to_continue(metadata, "holds out other rows of the run's frame")
     ledger = experiment.privacy_ledger
     if ledger is not None and planned_less_noise(metadata.stored, experiment.scenario.privacy, ledger.mechanisms.rates):
         raise refuse_to_continue(metadata, "plans other noise than the stored rounds had, and would understate epsilon")

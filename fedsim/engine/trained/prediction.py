@@ -63,7 +63,10 @@ def predict(
             result = result.astype(dict.fromkeys(result.select_dtypes("integer"), "Int64"))
             result = result.reindex(range(len(table.frame)))
         return pd.concat([table.frame, result.set_axis(table.frame.index)], axis=1)
-    if settings["dataset"] == "table":
+    # An array can stand for a frame only if each column was one input.
+    frame_keys = record.get("table") or {}
+    is_encoded = any(feature["categories"] for feature in record["features"] or ()) or "window" in record
+    if settings["dataset"] == "table" or is_encoded or frame_keys.get("normalise") == "client":
         columns = join_names_for_message(feature["column"] for feature in record["features"])
         raise ScenarioError(f"data: the run read a table, so give a table's file or a pandas frame with {columns}")
     if reading:
@@ -104,6 +107,7 @@ def _load_table_options(
     is_table = settings["dataset"] == "table"
     # The partition may name files or plugins that are gone.
     section = {key: value for key, value in settings.items() if is_table and key != "partition"}
+    section |= record.get("table") or {}
     if reading.get("data.missing") == "impute" and section.get("missing") != "impute":
         remedy = "write `drop`, fill the cells, or train with `impute`"
         raise ScenarioError(f"data.missing: the run has learned no values to impute; {remedy}")

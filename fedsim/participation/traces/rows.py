@@ -31,7 +31,7 @@ from fedsim.tabular.durations import UNIT_NAMES, UNIT_S, find_unit
 from fedsim.tabular.errors import ReadError, raise_if_file_has_problems
 from fedsim.tabular.folders import name_client
 from fedsim.tabular.header import strip_and_normalize_unicode
-from fedsim.tabular.numbers import MISSING_VALUE_TEXTS, normalize_number_text
+from fedsim.tabular.numbers import MISSING_VALUE_TEXTS, list_missing_ids, normalize_number_text
 from fedsim.tabular.time_parts import join_time_columns
 
 ONLINE_WORDS = ("1", "true", "yes", "on", "online", "up", "available", "active", "connected", "connect", "present")
@@ -233,6 +233,12 @@ class _Reader:
         devices = np.array([positions[label] for label in labels], np.int64)[codes]
         if not names[0] and "client" in self.roles:
             self._reject(devices == 0, "client", lambda cell: "is empty; name the device, or remove the row")
+        if "client" in self.roles and (missing := list_missing_ids(names)):
+            rows = np.flatnonzero(devices == positions[missing[0]])
+            line = self.origins.build_problem(int(rows[0]), "", "").line
+            problem = f"{missing[0]!r} among the numbers in {self.table.get_name('client')!r} is a missing ID"
+            remedy = "name the devices, or remove the rows"
+            self.ambiguities.append(f"{problem} in {len(rows):,} rows, first in line {line}; {remedy}")
         if similar := describe_similar_names(names):
             self.doubts.append(similar)
         return names, devices

@@ -10,10 +10,13 @@ import numpy as np
 
 from fedsim.core.config.input_files import DOWNLOAD_PREFIX, HashedInputFile
 from fedsim.core.contracts import Ids
+from fedsim.data.fingerprints import hash_rows
+from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.run_folder.formats.population import read_population
-from fedsim.run_folder.formats.preprocessing import read_preprocessing
+from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preprocessing
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.run_folder.migrations.tables import is_frame
 
 _COMPARED = {
     "clients": ("clients",),
@@ -63,6 +66,19 @@ def list_changed_readings(stored: StoredRun, now: Mapping[str, Any], num_example
     if is_fitted and scenario["evaluate"].get("held_out") is not None and not stored.read_preprocessing():
         # The run recorded no scales, but its held-out clients shaped them.
         yield "scales"
+
+
+def has_same_frame_rows(stored: StoredRun, data: object) -> bool:
+    """Return False if a run on a frame trained on other rows than `data` has. No migration can see that frame."""
+    seen = SeenExamples.read(stored.folder)
+    if seen is None or not isinstance(data, EncodedTable) or not is_frame(stored.read_preprocessing()):
+        return True
+    # The run hashed the unscaled inputs, which are gone if they were scaled in float64.
+    if data.details.get("scales_in_float64"):
+        return True
+    rows = hash_rows(data.x)[data.order]
+    # Held-out clients take rows away from the record, and a warm start adds some.
+    return bool(np.isin(seen.trained, rows).all() or np.isin(rows, seen.trained).all())
 
 
 def drop_unused_hub_files(

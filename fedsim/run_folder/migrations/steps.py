@@ -28,6 +28,7 @@ from fedsim.run_folder.migrations import (
     scores,
     splits,
     stored_updates,
+    tables,
     text_encodings,
 )
 from fedsim.run_folder.migrations.releases import RELEASES
@@ -64,6 +65,10 @@ SCENARIO_STEPS: dict[int, list[Callable[[dict[str, Any], StoredRun], None]]] = {
     ],
     12: [
         client_keys.unmask_client_keys,
+        tables.keep_guessed_split,
+        tables.keep_order_of_equal_times,
+        tables.keep_numeric_ids,
+        tables.keep_guessed_task,
         gpu_precision.keep_gpu_precision,
     ],
 }

@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from fedsim.core import LocalTrainingConfig, Strategy
+from fedsim.data.plugin import CustomData, get_builtin_data_option
 from fedsim.data.table import Table
 from fedsim.data.traits import DataConfig, read_data_traits
 from fedsim.models.config import Model
@@ -110,7 +111,8 @@ def check_pretrained_model(data: DataConfig, model: HuggingFace, folder: str) ->
 @register_check("data.text", "data.prompt")
 def check_text_has_tokenizer(data: DataConfig, model: Model) -> ProblemIterator:
     """Require a model with a tokenizer if the dataset is a table with a text column."""
-    if isinstance(data, Table) and model.name != "huggingface":
+    has_text = get_builtin_data_option(data, "text") or get_builtin_data_option(data, "prompt")
+    if isinstance(data, Table | CustomData) and has_text and model.name != "huggingface":
         text = "has no tokenizer for the table's text; use the model huggingface, or tokenize in a custom dataset"
         yield ("model", "name"), f"{model.name} {text}"
 
@@ -158,7 +160,7 @@ def check_data_fits_float32(data: DataConfig, model: Model) -> ProblemIterator:
 @register_check("data.ids")
 def require_model_that_embeds_ids(data: DataConfig, model: Model) -> ProblemIterator:
     """Reject a built-in model that would take the numbers of IDs for measurements."""
-    if isinstance(data, Table) and not isinstance(model, DenseNetwork | PluginConfig):
+    if get_builtin_data_option(data, "ids") and not isinstance(model, DenseNetwork | PluginConfig):
         advice = "use mlp, linear, linear-regression or a model of your own"
         yield ("model", "name"), f"{model.name} cannot embed the columns in `data.ids`; {advice}"
 
@@ -166,7 +168,7 @@ def require_model_that_embeds_ids(data: DataConfig, model: Model) -> ProblemIter
 @register_check("model.embedding")
 def require_ids_for_embedding(data: DataConfig, model: Model) -> ProblemIterator:
     """Reject the size of an embedding that `mlp` would not have."""
-    if isinstance(model, Mlp) and not (isinstance(data, Table) and data.ids and model.hidden):
+    if isinstance(model, Mlp) and not (get_builtin_data_option(data, "ids") and model.hidden):
         yield ("model", "embedding"), "applies only with a table's `data.ids` and a hidden layer; remove this key"
 
 

@@ -10,6 +10,7 @@ from fedsim.core import ClientHooks, LocalTrainingConfig, Strategy
 from fedsim.core.personalization import PersonalMethod
 from fedsim.core.privacy_kinds import read_privacy_kinds
 from fedsim.core.strategy_traits import read_traits
+from fedsim.data.plugin import get_builtin_data_option
 from fedsim.data.traits import read_data_traits
 from fedsim.models.lora import find_lora
 from fedsim.participation.distributions import LabelDirichlet
@@ -202,9 +203,9 @@ def list_uncovered_uses(scenario: Any) -> Iterator[tuple[str, str]]:
         yield "data.normalise", "computes each channel's mean and deviation from all clients' data"
     if read_data_traits(scenario.data).normalise == "client":
         yield "data.normalise", "computes each column's mean and deviation from all examples of a client"
-    if scenario.data.dataset == "table" and read_data_traits(scenario.data).scale_label:
+    if get_builtin_data_option(scenario.data, "scale_label"):
         yield "data.scale_label", "computes the label's mean and deviation from the clients' data"
-    if scenario.data.dataset == "table" and read_data_traits(scenario.data).ids:
+    if get_builtin_data_option(scenario.data, "ids"):
         yield "data.ids", "lists the IDs that occur in all clients' data"
     if read_data_traits(scenario.data).missing == "impute":
         yield "data.missing", "fills empty cells with statistics of all clients' data"
