@@ -63,13 +63,6 @@ class Table(TableOptions):
 
         yield from find_table_warnings(self, folder, seed, answers)
 
-    def list_used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
-        """Return the names of the feature columns, and the reason for each column that is not used."""
-        from fedsim.data.reading.table_parsing import parse_table
-
-        table = parse_table(self, folder)
-        return tuple(feature.name for feature in table.features), dict(table.dropped_columns)
-
     def load(self, seed: int, folder: str = ".", answers: str | None = None) -> Partitioned:
         """Read the table, hold out a test set, partition the rows among the clients, and encode the features.
 

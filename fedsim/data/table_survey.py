@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
+from fedsim.core.wording import count_noun
 from fedsim.data.reading.table_options import TableOptions
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ class ColumnContent:
 
     def describe_type(self) -> str:
         """Return the type, with the number of values of a text."""
-        return f"{self.kind}, {self.distinct:,} values" if "text" in self.kind else self.kind
+        return f"{self.kind}, {count_noun(self.distinct, 'value')}" if "text" in self.kind else self.kind
 
 
 def survey_column(column: TableColumn, dates: Collection[str] = ()) -> ColumnContent:

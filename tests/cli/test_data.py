@@ -79,5 +79,9 @@ def test_table_dataset_lists_used_and_omitted_columns(
     (tmp_path / "t.csv").write_text("size,town,y\n" + "\n".join(f"{k / 4},Graz,{k % 2}" for k in range(20)))
     data(scenario, set=[f"data={{dataset: table, path: {tmp_path}/t.csv, label: y, clients: 2}}"])
     lines = capsys.readouterr().out.splitlines()
-    assert "columns     size" in lines
-    assert "left out    town (text, as 'Graz')" in lines
+    rows = [" ".join(line.split()) for line in lines[-3:]]
+    assert rows == [
+        "size 0% numbers feature",
+        "town 0% text, 1 value unused (text, as 'Graz')",
+        "y 0% whole numbers label",
+    ]

@@ -6,7 +6,7 @@ from fedsim.run_folder.metadata import RunMetadata
 
 def test_a_row_id_stays_a_feature_and_the_split_stays_random(unpack):
     data = RunMetadata.read(unpack("0.12") / "runs/row-id").scenario["data"]
-    today = Table(path=data["path"], label=data["label"], clients=4).list_used_columns(".")[0]
+    today = Table(path=data["path"], label=data["label"], clients=4).load(0).name_inputs()
     assert set(data["features"]) > set(today)
     assert data["split_by"] == "random"
 

@@ -173,7 +173,6 @@ WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
     "items": (lambda: Pairs(X, Y[:, None].repeat(2, 1)).x, {}, r"got ndarray$"),
     "triples": (lambda: TensorDataset(T(X), T(Y), T(Y)), {}, r"item 0 .* must be a pair \(x, y\), got tuple of 3$"),
     "frame": (frame, {}, r"`label`.* a, kind, b, c$"),
-    "column": (frame, {"label": "kin"}, r"label: there is no column 'kin'; did you mean 'kind'\?$"),
     "no table": (lambda: (X, Y), {"label": "kind"}, r"`label` applies only to a DataFrame"),
     "clients": (lambda: [(X, Y), X], {}, r"client 1 has type ndarray; put arrays in .*$"),
     "empty": (lambda: [(X, Y), (X[:0], Y[:0])], {}, r"client 1 "),
@@ -204,8 +203,8 @@ def test_keys_that_do_not_fit_the_examples_are_reported() -> None:
         load((X, Y), layout="channels_last")
     with pytest.raises(ScenarioError, match=r"data.partition: .* has client IDs"):
         load([(X, Y), (X, Y)], clients=None, partition=fedsim.data.partitions.get_catalog()["dirichlet"](alpha=1.0))
-    with pytest.raises(ScenarioError, match=r"data\.features\.0: .*'kind'.*'ant'"):
-        load(frame(), label="a", features=("kind",))
+    with pytest.raises(ScenarioError, match=r"^data\.label: .*'kin'; did you mean 'kind'\?$"):
+        load(frame(), label="kin")
 
 
 @pytest.mark.parametrize("found", [IMAGES[..., 0], T(IMAGES[..., 0])], ids=["array", "tensor"])

@@ -75,6 +75,7 @@ def warned(keys, **sections):
 def test_pooled_rows_have_the_sizes_of_pandas(seed):
     events = make_events(seed)
     keys = POOLED | {"test_fraction": 0.25, "time": "time" if seed % 2 else None}
+    keys["split_by"] = None if seed % 2 else "random"
     for validation in (None, 0.125):
         data = scenario(keys, seed=seed, validation=validation).load_data()
         held_out = events.loc[data.test.y.astype(int)]
@@ -179,7 +180,10 @@ def test_impossible_splits_are_refused(keys, key):
 
 def test_the_default_split_says_whom_it_leaves_out_and_is_refused_if_it_sees_the_future():
     sizes = make_events().user.value_counts()
-    assert all(text in warned(PLAIN) for text in (f"{(sizes < 5).sum()} of 120", "test_rows", "test_after"))
+    assert all(
+        text in warned(PLAIN | {"split_by": "random"})
+        for text in (f"{(sizes < 5).sum()} of 120", "test_rows", "test_after")
+    )
     with pytest.raises(ScenarioError, match=rf"data\.test_rows: .* of {(sizes - sizes // 5).sum()} training rows"):
         scenario(TIMED).load_data()
     for keys in (AFTER, POOLED, TIMED | {"test_rows": "per_client"}):
@@ -189,7 +193,7 @@ def test_the_default_split_says_whom_it_leaves_out_and_is_refused_if_it_sees_the
 
 def test_rows_at_one_time_are_all_kept_in_the_order_of_the_file():
     events = make_events()
-    data = scenario(TIMED | {"test_rows": "per_client"}).load_data()
+    data = scenario(TIMED | {"test_rows": "per_client", "repeated_times": "ordered"}).load_data()
     assert data.y.tolist() == events.sort_values(["user", "time", "y"]).y.tolist()
     assert len(data.order) + len(data.test) == len(events)
 

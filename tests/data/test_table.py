@@ -13,6 +13,7 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError, TargetSpec
+from fedsim.data.reading.table_parsing import parse_table
 from fedsim.data.reading.targets import convert_labels_to_regression_targets
 from fedsim.data.table import Table
 
@@ -27,6 +28,11 @@ ROWS = pd.DataFrame(
         "stars": np.arange(20) % 5 + 1,
     }
 )
+
+
+def list_used_columns(config, folder):
+    table = parse_table(config, folder)
+    return tuple(feature.name for feature in table.features), table.dropped_columns
 
 
 @pytest.fixture
@@ -96,7 +102,7 @@ def test_a_saved_index_is_not_a_feature(tmp_path: Path) -> None:
     ROWS.to_csv(tmp_path / "t.csv")
     table = Table(path="t.csv", label="price", clients=4)
     assert table.load(1, str(tmp_path)).x.shape == (20, 4)
-    assert table.list_used_columns(str(tmp_path))[1]["Unnamed: 0"] == "unnamed, like a saved index"
+    assert list_used_columns(table, str(tmp_path))[1]["Unnamed: 0"] == "unnamed, like a saved index"
     assert replace(table, features=("Unnamed: 0",)).load(1, str(tmp_path)).x[:3].ravel().tolist() == [0, 1, 2]
 
 
@@ -194,8 +200,10 @@ def test_unreadable_cells_are_reported_with_their_line(text: str, expected: str,
 def test_text_of_other_kinds_is_left_out_with_the_reason(tmp_path: Path) -> None:
     dates = [f"{day:02}.05.2024" for day in range(1, 21)]
     ROWS.assign(day=dates, code=[f"A{k}" for k in range(20)]).to_csv(tmp_path / "t.csv", index=False)
-    names, others = Table(path="t.csv", label="kind", client="town", clients=2).list_used_columns(str(tmp_path))
+    names, others = list_used_columns(
+        Table(path="t.csv", label="kind", client="town", split_by="random"), str(tmp_path)
+    )
     assert names == ("age", "height", "smokes", "price", "stars")
     assert others == {"day": "text, as '01.05.2024'", "code": "text, as 'A0'"}
-    named = Table(path="t.csv", label="kind", features=("age",), clients=2).list_used_columns(str(tmp_path))
+    named = list_used_columns(Table(path="t.csv", label="kind", features=("age",), clients=2), str(tmp_path))
     assert named[1]["height"] == "not among `features`"

@@ -16,6 +16,7 @@ import fedsim
 from fedsim.cli.scenario.validate import validate
 from fedsim.core import ScenarioError
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
+from fedsim.data.reading.table_parsing import parse_table
 from fedsim.data.table import Table
 from fedsim.scenario import from_dict
 
@@ -28,6 +29,11 @@ SCENARIO = {
     "engine": {"kind": "serial"},
 }
 X = [0.5, 1.5, 4.0, 2.5] * 5
+
+
+def list_used_columns(config, folder):
+    table = parse_table(config, folder)
+    return tuple(feature.name for feature in table.features), table.dropped_columns
 
 
 @pytest.fixture(autouse=True)
@@ -182,7 +188,7 @@ def test_row_ids_and_one_hot_targets_are_left_out_unless_they_are_named(caplog) 
     classes = np.eye(3, dtype=int)[np.arange(20) % 3].T
     write(x=X, n=range(1, 21), UserId=np.arange(20) * 7, y=classes[0], y_b=classes[1], y_c=classes[2])
     for features in (None, "all", ("*",)):
-        assert table(features=features).list_used_columns(".")[0] == ("x",)
+        assert list_used_columns(table(features=features), ".")[0] == ("x",)
     data = {"dataset": "table", "path": "t.csv", "label": "y", "clients": 2}
     from_dict(SCENARIO | {"data": data}).load_data()
     assert all(repr(name) in caplog.text for name in ("n", "UserId", "y_b", "y_c"))

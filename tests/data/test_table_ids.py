@@ -171,7 +171,7 @@ def test_a_missing_id_is_zero(window: dict[str, Any], model: str, rows: pd.DataF
 def test_a_pattern_does_not_make_row_ids_features(rows: pd.DataFrame) -> None:
     rows.rename(columns={"item": "item_id"}).assign(row_id=rows.index).to_csv("rows.csv", index=False)
     assert load({"ids": "*_id"}).name_inputs() == ["item_id", "size"]
-    assert load({"ids": "row_id"}).name_inputs() == ["item_id", "size", "row_id"]
+    assert load({"ids": "row_id"}).name_inputs() == ["size", "row_id"]
 
 
 @pytest.mark.parametrize("columns", [1, 3])

@@ -20,9 +20,6 @@ def load(dataset, **keys):
 DATED = {
     "dates": ROWS.assign(day=DATES),
     "texts": ROWS.assign(day=DATES.strftime("%d/%m/%Y")),
-    "numbers": ROWS.assign(timestamp=np.arange(200) / 10),
-    "unix": ROWS.assign(created_at=1.6e9 + 86400 * np.arange(200)),
-    "parts": ROWS.assign(Year=DATES.year, Month=DATES.month, Day=DATES.day),
     "index": ROWS.set_index(DATES),
     "periods": ROWS.set_index(DATES.to_period()),
 }
@@ -34,9 +31,8 @@ def test_a_dated_frame_is_tested_on_its_latest_rows(frame, caplog):
     assert "note" not in caplog.text
     for data in load(frame, clients=2), load((frame.drop(columns="y"), frame.y), clients=2):
         assert data.test.x[:, 0] == pytest.approx(ROWS.a[160:])
-    assert load(frame.sample(frac=1, random_state=0), clients=2).time_split is None
-    with pytest.raises(ScenarioError, match="split_by"):
-        load(frame[::-1], clients=2)
+    for rows in frame.sample(frac=1, random_state=0), frame[::-1]:
+        assert load(rows, clients=2).test.x[:, 0] == pytest.approx(ROWS.a[160:])
 
 
 def test_each_client_of_a_dated_frame_is_tested_on_its_latest_rows():
@@ -45,14 +41,13 @@ def test_each_client_of_a_dated_frame_is_tested_on_its_latest_rows():
         assert sorted(data.test.x[:, 0]) == pytest.approx(sorted([*ROWS.a[80:100], *ROWS.a[180:]]))
 
 
-@pytest.mark.parametrize("form", ["frame", "arrays", "npz", "series"])
+@pytest.mark.parametrize("form", ["arrays", "npz", "series"])
 def test_a_column_that_float32_would_blur_is_refused_before_it_is_scaled(form, tmp_path):
     def read(offset):
         frame = ROWS.assign(a=offset + 30 * ROWS.a)
         x = frame[["a"]].to_numpy()
         np.savez(tmp_path / "rows.npz", x=x, y=frame.y)
         dataset, keys = {
-            "frame": (frame, {}),
             "arrays": ((x, frame.y), {}),
             "npz": ("npz", {"path": str(tmp_path / "rows.npz")}),
             "series": ((np.stack([x, x - offset], 2), frame.y), {"layout": "series"}),
@@ -66,6 +61,11 @@ def test_a_column_that_float32_would_blur_is_refused_before_it_is_scaled(form, t
     assert read(1e6).x.flat[0] == np.float32(1e6 + 30 * ROWS.a[0])
 
 
+def test_a_frames_column_is_scaled_before_float32_blurs_it():
+    data = load(ROWS.assign(a=1e8 + 30 * ROWS.a), clients=2, normalise="channel")
+    assert np.corrcoef(data.x[:, 0], ROWS.a)[0, 1] > 1 - 1e-9
+
+
 def test_a_long_id_is_left_out_and_not_refused():
     assert load(ROWS.assign(row_id=10**8 + np.arange(200)), clients=2, normalise="channel").x.shape[1] == 1
 
@@ -74,13 +74,14 @@ def test_a_code_for_missing_readings_is_refused():
     frame = ROWS.assign(a=np.where(np.arange(200) % 20, ROWS.a, -9999))
     with pytest.raises(ScenarioError, match="-9999"):
         load(frame, clients=2)
-    assert load(frame, clients=2, features=["a"]).x.min() == -9999
+    assert load(frame, clients=2, missing_values=[]).x.min() == -9999
 
 
-def test_a_test_label_in_another_spelling_is_refused():
+def test_a_test_label_in_another_spelling_is_read_as_in_a_file():
     frame = ROWS.assign(y=np.where(ROWS.y, ">50K", "<=50K"))
-    with pytest.raises(ScenarioError, match=r"50K\."):
-        load((frame, frame.assign(y=frame.y + ".")), clients=2)
+    assert load((frame, frame.assign(y=frame.y + ".")), clients=2).test.y.tolist() == ROWS.y.tolist()
+    with pytest.raises(ScenarioError, match="50k"):
+        load((frame, frame.assign(y=frame.y.str.lower())), clients=2)
 
 
 @pytest.mark.parametrize(

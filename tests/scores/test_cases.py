@@ -131,7 +131,7 @@ def test_a_loss_that_is_least_near_the_target_needs_no_scale(loss):
 def test_a_code_for_missing_readings_must_be_declared():
     write(a=np.where(np.arange(600) % 30, A, -9999), y=A)
     data = ROWS | {"missing": "drop", "normalize": "channel"}
-    with pytest.raises(ScenarioError, match=r"missing_values: \[-9999\]"):
+    with pytest.raises(ScenarioError, match=r'missing_values: \{"a": \[-9999\]\}'):
         train(describe(data, model="linear-regression"))
     assert train(describe(data | {"missing_values": [-9999]}, model="linear-regression")).final["test_r2"] > 0.99
     assert from_dict(describe(data | {"missing_values": []})).load_data().x.min() == -9999

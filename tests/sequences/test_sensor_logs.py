@@ -161,7 +161,7 @@ def test_a_declared_code_equals_an_empty_cell(code, missing):
     log.to_csv("log.csv", index=False, na_rep=str(code))
     assert contents(keys | {"missing_values": [code]}) == expected
     if code != "ERR":
-        with pytest.raises(ScenarioError, match=rf"missing_values: \[{code}\]"):
+        with pytest.raises(ScenarioError, match=rf'missing_values: ."load": \[{code}\]'):
             contents(keys)
         assert "missing_values" not in warned(keys | {"missing_values": []}) + warned(keys | {"missing_values": [code]})
 

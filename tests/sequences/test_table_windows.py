@@ -273,7 +273,7 @@ def test_contradictions_are_refused(keys, key):
         scenario(LOG | keys).load_data()
 
 
-def test_rising_timestamps_split_by_time_unless_the_split_is_chosen(caplog):
+def test_timestamps_split_by_time_unless_the_split_is_chosen(caplog):
     log = make_log()
     for keys in {"time": "time"}, {"split_by": "time"}, {"split_by": "random"}:
         scenario(ROWS | keys).load_data()
@@ -281,13 +281,12 @@ def test_rising_timestamps_split_by_time_unless_the_split_is_chosen(caplog):
     np.testing.assert_equal(scenario(ROWS).load_data().test.y, np.float32([*log.load[96:120], *log.load[240:]]))
     assert "data.split_by" in caplog.text
     log[::-1].to_csv("log.csv", index=False)
-    for keys in {}, {"split_by": "time"}:
-        with pytest.raises(ScenarioError, match=r"data\.time"):
-            scenario(ROWS | keys).load_data()
+    with pytest.raises(ScenarioError, match=r"data\.time"):
+        scenario(ROWS | {"split_by": "time"}).load_data()
     latest = np.float32([*log.load[96:120], *log.load[240:]])
     np.testing.assert_equal(scenario(ROWS | {"time": "time"}).load_data().test.y, latest)
     log.sample(frac=1, random_state=0).to_csv("log.csv", index=False)
-    assert scenario(ROWS).load_data().time_split is None
+    np.testing.assert_equal(scenario(ROWS).load_data().test.y, latest)
 
 
 def test_lines_may_end_in_a_semicolon():

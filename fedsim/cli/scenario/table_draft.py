@@ -61,10 +61,10 @@ class TableDraft:
     notes: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        # Without these keys, the options would be refused before the table is open.
-        start = {"clients": 1, **self.given}
-        self._options: TableOptions = load_section("data", start | {"path": "new"}, self.folder)
-        self._options = replace(self._options, path=self.given["path"])
+        # Until these are decided, placeholders let the given keys pass their checks.
+        start = {"clients": 1, "time": "(time)", **self.given, "path": "new"}
+        options: TableOptions = load_section("data", start, self.folder)
+        self._options = replace(options, path=self.given["path"], time=options.time if "time" in self.given else None)
         self._file = open_files(self._options, self.folder)[0]
         self._codes: dict[str, list[float | str]] = {}
         self._has_gaps = False
