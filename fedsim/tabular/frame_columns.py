@@ -57,10 +57,8 @@ class SeriesColumn(TextColumn):
     def to_seconds(self) -> Vector | None:
         if self._series.dtype.kind != "M" or self._series.hasnans:
             return None
-        seconds: Vector = (
-            (self._series - pd.Timestamp(0, unit="s", tz=self._series.dt.tz)).dt.total_seconds().to_numpy()
-        )
-        return seconds
+        elapsed = self._series - pd.Timestamp(0, unit="s", tz=self._series.dt.tz)
+        return np.asarray(elapsed.dt.total_seconds(), np.float64)
 
 
 def _format_values(series: pd.Series[Any]) -> list[str]:
@@ -84,7 +82,8 @@ def convert_series(name: str, series: pd.Series[Any]) -> TableColumn:
             series = series.astype("boolean")
     cells = SeriesColumn(series)
     if holds_numbers(series):
-        return TableColumn(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)
+        values = np.asarray(series.to_numpy(np.float64, na_value=np.nan), np.float64)
+        return TableColumn(name, values, np.zeros(len(series), bool), cells)
     return TableColumn(name, np.full(len(series), np.nan), series.notna().to_numpy(), cells)
 
 

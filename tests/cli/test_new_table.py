@@ -78,6 +78,14 @@ def test_a_refusal_names_a_key_that_the_command_takes(rows, capsys):
     assert load("mine.yaml").data.encoding == "utf-16"
 
 
+def test_a_series_without_features_is_offered_a_forecast(rows, capsys):
+    rows[["day", "y"]].to_csv("t.csv", index=False)
+    assert main(NEW) == 2
+    assert "`data.window: 12` and `data.features: [y]`" in capsys.readouterr().err
+    assert main([*NEW, "--set", "data.window=12", "--set", "data.features=[y]"]) == 0
+    assert load("mine.yaml").load_data().input_shape == (12, 1)
+
+
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [

@@ -20,6 +20,7 @@ def load(dataset, **keys):
 DATED = {
     "dates": ROWS.assign(day=DATES),
     "texts": ROWS.assign(day=DATES.strftime("%d/%m/%Y")),
+    "months": ROWS.assign(day=DATES.strftime("%b %d %Y")),
     "index": ROWS.set_index(DATES),
     "periods": ROWS.set_index(DATES.to_period()),
 }

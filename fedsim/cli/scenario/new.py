@@ -240,7 +240,9 @@ def _draft_for_table(keys: dict[str, Any], path: Path) -> str:
         draft = TableDraft(keys, str(path.parent.absolute()))
         scenario, examples = draft.decide()
     except ScenarioError as error:
-        raise ScenarioError(f"{error}\n`fedsim new` takes a key as in --set data.KEY=VALUE") from None
+        # The scenario has no file yet, and so no lines.
+        problem = re.sub(r"^<dict>:\S+ ", "", str(error), flags=re.MULTILINE)
+        raise ScenarioError(f"{problem}\n`fedsim new` takes a key as in --set data.KEY=VALUE") from None
     print_columns(scenario, examples, draft.unused)
     typer.echo(f"\ntask: {draft.sections['task'][1]}")
     for note in draft.notes:

@@ -16,10 +16,19 @@ from fedsim.data.reading.likely_codes import list_likely_codes
 from fedsim.data.reading.revealed_labels import ROW_ID, is_numeric_id, is_row_id
 from fedsim.data.reading.similar_labels import PLACEHOLDERS
 from fedsim.data.reading.table_codes import blank_codes, list_codes
-from fedsim.data.reading.table_columns import find_column, has_few_distinct_values
+from fedsim.data.reading.table_columns import ColumnError, find_column, has_few_distinct_values
 from fedsim.data.reading.table_file import UNNAMED_COLUMN_PREFIX, TableColumn
 from fedsim.data.reading.table_options import TableOptions
-from fedsim.data.reading.table_parsing import find_client_column, list_time_columns, open_files, parse_table
+from fedsim.data.reading.table_parsing import (
+    find_client_column,
+    list_excluded,
+    list_id_columns,
+    list_named_features,
+    list_named_inputs,
+    list_time_columns,
+    open_files,
+    parse_table,
+)
 from fedsim.data.reading.table_times import find_dates
 from fedsim.data.table_survey import ColumnContent, survey_column
 from fedsim.data.time_split import LeakError, compare_held_out_labels
@@ -37,6 +46,13 @@ MIN_ROWS_FOR_MLP = 2000
 _MIN_ROWS_PER_CLIENT = 25
 _COMMENT_COLUMN = 34
 _LINE_WIDTH = 120
+_ROUNDS = 200
+_ORDER = (
+    *("clients", "features", "exclude", "ids", "missing_values", "missing", "rename_labels"),
+    *("normalize", "scale_label", "time", "split_by", "test_rows"),
+)
+_GIVEN_COMMENTS = {"label": "the column to predict", "client": "each value of this column is one client"}
+_NUMBER_WITH_UNIT = re.compile(r"[-+(]?[$€£]? ?[-+]?\d[\d.,]*\s?[%$€£)-]?")
 
 Entry = tuple[Any, str]
 """The value of a key, and the comment on it."""
@@ -92,7 +108,10 @@ class TableDraft:
     def _decide_clients(self, client: int | None) -> None:
         if client is None:
             count = int(np.clip(self._file.num_rows // _MIN_ROWS_PER_CLIENT, 2, MAX_CLIENTS))
-            self.data["clients"] = count, "the rows are dealt out at random; `partition` makes the clients differ"
+            if self._options.window is not None:
+                self.data["clients"] = 2, "each client gets consecutive rows"
+            else:
+                self.data["clients"] = count, "the rows are dealt out at random; `partition` makes the clients differ"
             return
         column = self._file.column(client)
         self._has_gaps |= survey_column(column).gaps > 0
@@ -129,6 +148,8 @@ class TableDraft:
             self.data["time"] = names[0] if len(names) == 1 else names, "when each row was recorded; no feature"
             self.data["split_by"] = "time", "test on the latest fifth of the rows; or random"
             return dates[0]
+        if self._options.window is not None:
+            return ()
         self.data["split_by"] = (
             "random",
             "test on a random fifth of the rows; `time: COLUMN` and `time` take the latest",
@@ -141,6 +162,9 @@ class TableDraft:
 
     def _decide_features(self, indices: list[int], dates: set[str]) -> None:
         ids = []
+        named = {index for name in list_named_inputs(self._options) for index in select_columns(self._file.names, name)}
+        if list_named_features(self._options):
+            indices = [index for index in indices if index in named]
         for index in indices:
             name = self._file.names[index]
             try:
@@ -148,14 +172,17 @@ class TableDraft:
             except ReadError as error:
                 self.unused[name] = f"needs `{error.option}`" if error.option else "unreadable"
                 continue
-            if reason := _explain_unusable(column, content):
+            if index not in named and (reason := _explain_unusable(column, content)):
                 self.unused[name] = reason
                 self._codes.pop(name, None)
                 continue
             self._has_gaps |= content.gaps > 0
             has_many_texts = "text" in content.kind and content.distinct > MAX_ONE_HOT_VALUES
-            if has_many_texts or ("text" not in content.kind and is_numeric_id(name, column.values)):
+            is_id = has_many_texts or ("text" not in content.kind and is_numeric_id(name, column.values))
+            if is_id and index not in named:
                 ids.append(name)
+        if len(self.unused) == len(indices) and not named:
+            self._refuse_without_features()
         self.data["features"] = "all", "text is one-hot encoded"
         if self.unused:
             self.data["exclude"] = list(self.unused), ""
@@ -169,6 +196,18 @@ class TableDraft:
         else:
             self.data["missing"] = "error", "the table has no gaps; or impute, or drop"
         self.data["normalize"] = "channel", "scale each column of numbers to mean 0 and standard deviation 1"
+
+    def _refuse_without_features(self) -> None:
+        problem = f"{self._file.path} has no column to predict the label from"
+        if self.unused:
+            problem += f", besides {self._describe_unused()}; name one in `data.features` or `data.ids` to use it"
+        advice = (
+            f"to forecast a series from its past, set `data.window: 12` and `data.features: [{self._options.label}]`"
+        )
+        raise ColumnError("features", f"{problem}; {advice}")
+
+    def _describe_unused(self) -> str:
+        return ", ".join(f"{name} ({reason})" for name, reason in self.unused.items())
 
     def _read_without_codes(
         self, column: TableColumn, dates: set[str] | tuple[()] = ()
@@ -238,6 +277,10 @@ class TableDraft:
     def _list_data(self) -> dict[str, Entry]:
         given = {key: (value, _GIVEN_COMMENTS.get(key, "")) for key, value in self.given.items()}
         decided = {key: entry for key, entry in self.data.items() if key not in given}
+        if "exclude" in given and "exclude" in self.data:
+            given["exclude"] = [*list_excluded(self._options), *self.data["exclude"][0]], ""
+        if "ids" in given and "ids" in self.data:
+            given["ids"] = [*list_id_columns(self._options), *self.data["ids"][0]], self.data["ids"][1]
         if "normalise" in given:
             del decided["normalize"]
         if isinstance(self.given.get("missing_values"), Mapping) and self._codes:
@@ -255,7 +298,7 @@ class TableDraft:
         for key, entry in self._list_data().items():
             lines += _write_entry(f"  {key}", *entry)
             if key == "features" and self.unused and key not in self.given:
-                text = ", ".join(f"{name} ({reason})" for name, reason in self.unused.items())
+                text = self._describe_unused()
                 lines += textwrap.wrap(
                     f"Not used: {text}", _LINE_WIDTH, initial_indent="  # ", subsequent_indent="  # "
                 )
@@ -263,14 +306,6 @@ class TableDraft:
         for key, entry in self.sections.items():
             lines += _write_entry(key, *entry)
         return "\n".join(lines) + "\n"
-
-
-_ROUNDS = 200
-_ORDER = (
-    *("clients", "features", "exclude", "ids", "missing_values", "missing", "rename_labels"),
-    *("normalize", "scale_label", "time", "split_by", "test_rows"),
-)
-_GIVEN_COMMENTS = {"label": "the column to predict", "client": "each value of this column is one client"}
 
 
 def _explain_unusable(column: TableColumn, content: ColumnContent) -> str | None:
@@ -286,13 +321,10 @@ def _explain_unusable(column: TableColumn, content: ColumnContent) -> str | None
     if content.distinct > present / 2:
         return "text that rarely repeats"
     is_few = has_few_distinct_values(content.distinct, len(column.values))
-    has_units = _WITH_DIGITS.fullmatch(column.cells.take([int(column.is_text.argmax())])[0].strip())
+    has_units = _NUMBER_WITH_UNIT.fullmatch(column.cells.take([int(column.is_text.argmax())])[0].strip())
     if not is_few and (has_units or (content.kind == "numbers and text" and column.is_text.mean() < 0.5)):
         return "numbers that are mixed with text"
     return None
-
-
-_WITH_DIGITS = re.compile(r"[-+(]?[$€£]? ?[-+]?\d[\d.,]*\s?[%$€£)-]?")
 
 
 def _write_entry(key: str, value: Any, comment: str) -> Iterator[str]:

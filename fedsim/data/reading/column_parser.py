@@ -514,7 +514,8 @@ class TableParser:
             cell = _quote_cell_for_message(column, row)
             message = f"holds {cell} in {self._describe_row_location(row)}, which is not a finite float32"
             raise ColumnError(key, f"the column {column.name!r} {message}; correct or empty the cell")
-        present = column.values[~np.isnan(values)]
+        is_missing = np.isnan(values)
+        present = column.values[~is_missing] if is_missing.any() else column.values
         if not len(present):
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
         if self.scaling is None and find_columns_imprecise_in_float32(present):

@@ -23,7 +23,8 @@ def find_likely_codes(values: Vector) -> Iterator[float]:
     >>> list(find_likely_codes(np.array([-200, 3, 5, 4, -200, 6, 2, 7])))
     [-200.0]
     """
-    values = values[np.isfinite(values)]
+    if not (is_finite := np.isfinite(values)).all():
+        values = values[is_finite]
     if not len(values):
         return
     low = float(values.min())

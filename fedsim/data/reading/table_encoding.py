@@ -144,7 +144,10 @@ def drop_untrained_features(
 
     is_fitted = np.zeros(len(table.label.values), bool)
     is_fitted[list_fitting_rows(split)] = True
-    untrained = [feature for feature in table.features if np.isnan(feature.values).all(where=is_fitted)]
+    # One row clears most columns.
+    row = is_fitted.argmax()
+    suspects = (feature for feature in table.features if np.isnan(feature.values[row]))
+    untrained = [feature for feature in suspects if np.isnan(feature.values).all(where=is_fitted)]
     for feature in untrained:
         is_needed = len(untrained) == len(table.features)
         if is_needed or (find_matching_columns(listed, feature.name) and np.isnan(feature.values[split.order]).all()):

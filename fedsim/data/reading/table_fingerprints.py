@@ -10,7 +10,10 @@ import numpy as np
 from fedsim.data.fingerprints import Fingerprints, Hashes, combine
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.table_columns import FeatureColumn, ParsedTable
-from fedsim.data.reading.table_scaling import list_test_rows
+from fedsim.data.reading.table_scaling import Array, list_test_rows
+
+_BLOCK_ROWS = 1 << 14
+"""The hashes of this many rows stay in the processor's cache."""
 
 
 def fingerprint_table(table: ParsedTable, split: Partitioned, *, has_windows: bool) -> Fingerprints:
@@ -29,12 +32,20 @@ def fingerprint_table(table: ParsedTable, split: Partitioned, *, has_windows: bo
 
 def hash_columns(columns: list[FeatureColumn]) -> Hashes:
     """Return a hash of each row."""
-    return reduce(combine, map(_hash_cells, columns))
+    hashes = np.empty(len(columns[0].values), np.uint64)
+    categories = [None if column.categories is None else _hash_texts(column.categories) for column in columns]
+    for first in range(0, len(hashes), _BLOCK_ROWS):
+        parts = (column.values[first : first + _BLOCK_ROWS] for column in columns)
+        hashes[first : first + _BLOCK_ROWS] = reduce(combine, map(_hash_cells, parts, categories))
+    return hashes
 
 
-def _hash_cells(column: FeatureColumn) -> Hashes:
-    if column.categories is None:
-        return column.values.astype(np.float32).view(np.uint32).astype(np.uint64)
-    texts = (text.encode(errors="replace") for text in (*column.categories, ""))
-    hashes = np.frombuffer(b"".join(blake2b(text, digest_size=8).digest() for text in texts), np.uint64)
-    return np.asarray(hashes[np.nan_to_num(column.values, nan=-1).astype(np.int64)])
+def _hash_texts(categories: tuple[str, ...]) -> Hashes:
+    texts = (text.encode(errors="replace") for text in (*categories, ""))
+    return np.frombuffer(b"".join(blake2b(text, digest_size=8).digest() for text in texts), np.uint64)
+
+
+def _hash_cells(values: Array, categories: Hashes | None) -> Hashes:
+    if categories is None:
+        return values.astype(np.float32).view(np.uint32).astype(np.uint64)
+    return np.asarray(categories[np.nan_to_num(values, nan=-1).astype(np.int64)])

@@ -20,7 +20,7 @@ from fedsim.tabular.time_parts import join_time_columns
 if TYPE_CHECKING:
     from fedsim.tabular.times import Times
 
-_TIME_TEXT = re.compile(r"\d+[-/. ]\w+[-/. ]\d|\d\d?:\d\d|\d{4}[-/]\d\d?\b|[A-Za-z]+ \d\d?, \d")
+_TIME_TEXT = re.compile(r"\d+[-/. ]\w+[-/. ]\d|\d\d?:\d\d|\d{4}[-/]\d\d?\b|[A-Za-z]{3,9}\.?[-/ ]\d")
 _CLOCK_TEXT = re.compile(r"\s*\d\d?:\d\d")
 _FORMAT_KEY = "data.time_format"
 _KEEP_ORDER = "replace `data.time` with `data.split_by: time` if the earliest row comes first"
