@@ -56,7 +56,7 @@ def describe_columns(
     from fedsim.data.reading.table_codes import blank_codes, list_codes
     from fedsim.data.reading.table_columns import FILE_COLUMN
     from fedsim.data.reading.table_parsing import leaves_split_open, list_time_columns, open_files, parse_table
-    from fedsim.data.reading.table_times import find_dates
+    from fedsim.data.table_dates import find_dates
     from fedsim.tabular.cells import find_matching_columns
     from fedsim.tabular.errors import ReadError
 

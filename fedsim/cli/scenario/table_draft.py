@@ -29,7 +29,7 @@ from fedsim.data.reading.table_parsing import (
     open_files,
     parse_table,
 )
-from fedsim.data.reading.table_times import find_dates
+from fedsim.data.table_dates import find_dates
 from fedsim.data.table_survey import ColumnContent, survey_column
 from fedsim.data.time_split import LeakError, compare_held_out_labels
 from fedsim.engine.trained.unseen_tests import without_warnings

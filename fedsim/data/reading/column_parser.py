@@ -38,8 +38,9 @@ from fedsim.data.reading.table_ids import read_ids
 from fedsim.data.reading.table_options import Codes, LabelValue, MissingValuePolicy
 from fedsim.data.reading.table_order import RowOrder, TimeOptions, number_combinations, order_rows
 from fedsim.data.reading.table_scaling import is_damaged_by_float32
-from fedsim.data.reading.table_times import looks_like_times, quote_time, read_times
+from fedsim.data.reading.table_times import quote_time, read_times
 from fedsim.data.reading.targets import has_mostly_distinct_values
+from fedsim.data.table_dates import looks_like_times
 from fedsim.tabular.cells import find_matching_columns
 from fedsim.tabular.header import strip_and_normalize_unicode
 from fedsim.tabular.numbers import Mask, Vector, normalize_number_text

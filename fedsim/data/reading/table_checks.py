@@ -26,7 +26,6 @@ from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
     follow_dates,
-    has_one_hot_label,
     is_forecast,
     leaves_split_open,
     list_excluded,
@@ -131,7 +130,7 @@ def _find_text_problems(config: TableOptions) -> Iterator[tuple[str, str]]:
         yield "response" if config.response is None else "prompt", f"is required together with `{keys[0]}`"
     elif config.text is None and config.label is not None:
         yield "label", "cannot be combined with `response`, which is already the target; remove `label`"
-    elif len(list_labels(config)) > 1 and not has_one_hot_label(config):
+    elif len(list_labels(config)) > 1 and not config.one_hot_label:
         yield "label", "must be one column if the input is text"
     if list_excluded(config):
         yield "exclude", f"applies to columns of features, but the input is the text in `{keys[0]}`; remove `exclude`"

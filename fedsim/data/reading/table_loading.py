@@ -48,7 +48,6 @@ from fedsim.data.reading.table_parsing import (
     carries_readings,
     find_client_column,
     follow_dates,
-    has_one_hot_label,
     has_pooled_split,
     is_forecast,
     leaves_split_open,
@@ -132,7 +131,7 @@ def load_table(
         # A scenario does not show which of its keys went to the user's function instead.
         keys = serialize_config_value(config, later=False)
         details["table"] = {key: keys[key] for key in keys if key not in ("dataset", "path", "test_path", "partition")}
-    if has_one_hot_label(config):
+    if config.one_hot_label:
         details["label_columns"] = table.label_columns
     if carries_readings(config):
         features, details["client_fills"] = _fill_gaps(config, table, split, features)

@@ -22,7 +22,7 @@ from fedsim.data.reading.table_file import TableFile, open_table
 from fedsim.data.reading.table_folder import FILE_COLUMN, join_table_files, list_table_files
 from fedsim.data.reading.table_options import FrameTable, RepeatedTimes, TableOptions
 from fedsim.data.reading.table_order import TimeOptions, number_combinations
-from fedsim.data.reading.table_times import count_steps, find_dates
+from fedsim.data.table_dates import count_steps, find_dates
 from fedsim.tabular.cells import select_columns
 from fedsim.tabular.errors import ReadError
 from fedsim.tabular.formats import TableFormatOptions
@@ -122,7 +122,7 @@ def _list_parser_options(config: TableOptions, folder: str) -> tuple[Any, ...]:
         carries_readings(config),
         config.missing_values,
         list_excluded(config),
-        has_one_hot_label(config),
+        config.one_hot_label,
         allows_unknown_targets() and config.missing != "drop" and not (config.scale_label or config.text_columns),
         _choose_scaling(config),
         list_id_columns(config),
@@ -256,11 +256,6 @@ def list_named_columns(config: TableOptions) -> tuple[str, ...]:
 def name_table(config: TableOptions, folder: str) -> str:
     """Return what messages call the training table."""
     return str(config.path if isinstance(config, FrameTable) else resolve_path(config.path, folder))
-
-
-def has_one_hot_label(config: TableOptions) -> bool:
-    """Return whether the label columns stand for the classes of one label."""
-    return config.one_hot_label
 
 
 def list_named_features(config: TableOptions) -> tuple[str, ...]:

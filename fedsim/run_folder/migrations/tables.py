@@ -38,7 +38,7 @@ def keep_guessed_split(scenario: dict[str, Any], stored: StoredRun) -> None:
         return
     from fedsim.data.reading.table_options import TableOptions
     from fedsim.data.reading.table_parsing import find_client_column, open_files
-    from fedsim.data.reading.table_times import find_dates
+    from fedsim.data.table_dates import find_dates
     from fedsim.tabular.cells import select_columns
 
     names = {option.name for option in fields(TableOptions)} - {"path", "test_path", "partition"}
