@@ -42,7 +42,9 @@ def keep_guessed_split(scenario: dict[str, Any], stored: StoredRun) -> None:
     from fedsim.tabular.cells import select_columns
 
     names = {option.name for option in fields(TableOptions)} - {"path", "test_path", "partition"}
-    keys = {name: tuple(value) if isinstance(value, list) else value for name, value in data.items() if name in names}
+    keys: dict[str, Any] = {
+        name: tuple(value) if isinstance(value, list) else value for name, value in data.items() if name in names
+    }
     is_folder = paths[0].name != re.split(r"[/\\]", data["path"].rstrip("/"))[-1] and not paths[0].is_dir()
     config = TableOptions(path=str(paths[0].parent if is_folder else paths[0]), **keys)
     record = stored.read_preprocessing()
@@ -117,7 +119,7 @@ def keep_guessed_task(scenario: dict[str, Any], stored: StoredRun) -> None:
     model = record.get("model")
     if task.get("loss") or not model or model["target_shape"] or len(model["input_shape"]) != 1 or model["tokens"]:
         return
-    classes = record.get("classes") or ()
+    classes = record.get("classes") or []
     name = scenario["data"]["dataset"]
     is_users = name in ("table", "npz") or "lazy" in scenario["data"] or ":" in name
     if is_users and len(classes) > 20 and not isinstance(classes[0], str):
