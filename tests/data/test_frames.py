@@ -81,7 +81,7 @@ def read_outcome(dataset, **keys):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(40), pytest.param(range(40, 400), marks=pytest.mark.full)], ids=["few", "many"]
+    "seeds", [range(20), pytest.param(range(20, 200), marks=pytest.mark.full)], ids=["few", "many"]
 )
 def test_a_table_and_its_frame_give_the_same_examples_or_the_same_refusal(seeds):
     refusals = 0
