@@ -138,7 +138,7 @@ TABLE = {"dataset": "table", "path": "rows.csv", "label": "y", "clients": 2}
 @pytest.mark.parametrize(("command", "in_terminal"), ENTRY_POINTS)
 def test_every_entry_point_refuses_before_it_trains(command, in_terminal, capsys):
     dates = pd.date_range("2020", periods=500)
-    pd.DataFrame({"a": X[:, 0], "y": Y, "date": dates[::-1]}).to_csv("rows.csv", index=False)
+    pd.DataFrame({"a": X[:, 0], "y": Y, "date": dates, "born": dates[::-1]}).to_csv("rows.csv", index=False)
     assert start(command, STUDY | {"data": TABLE}, in_terminal=in_terminal) == 2
     assert "".join(capsys.readouterr()).count("data.time:") == 2  # The key, and the advice.
     assert not Path("runs").exists()
