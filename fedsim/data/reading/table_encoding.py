@@ -144,7 +144,10 @@ def drop_untrained_features(
 
     is_fitted = np.zeros(len(table.label.values), bool)
     is_fitted[list_fitting_rows(split)] = True
-    untrained = [feature for feature in table.features if np.isnan(feature.values).all(where=is_fitted)]
+    # One row clears most columns.
+    row = is_fitted.argmax()
+    suspects = (feature for feature in table.features if np.isnan(feature.values[row]))
+    untrained = [feature for feature in suspects if np.isnan(feature.values).all(where=is_fitted)]
     for feature in untrained:
         is_needed = len(untrained) == len(table.features)
         if is_needed or (find_matching_columns(listed, feature.name) and np.isnan(feature.values[split.order]).all()):
@@ -153,6 +156,14 @@ def drop_untrained_features(
     names = [feature.name for feature in untrained]
     features = tuple(feature for feature in table.features if feature.name not in names)
     return replace(table, features=features), names
+
+
+def describe_gaps(features: Sequence[FeatureColumn]) -> str:
+    """Return how many cells `missing: impute` fills, with the most incomplete columns first, or "" for none."""
+    counts = {one.name: int(np.isnan(one.values).sum()) for one in features if not one.is_id}
+    names = sorted(filter(counts.get, counts), key=counts.__getitem__, reverse=True)
+    shares = (f"{100 * counts[name] / len(features[0].values):.3g}% of {name!r}" for name in names)
+    return f"{count_noun(sum(counts.values()), 'cell')}: {join_names_for_message(shares)}" if names else ""
 
 
 def describe_untrained_features(names: Sequence[str]) -> str:
