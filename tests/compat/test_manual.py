@@ -57,10 +57,12 @@ INCOMPLETE = {
     "how-to/plugins": (1,),
     "how-to/time-series": (0, 1),
     "how-to/your-own-data": (0, 1),
+    "reference/table-formats": (0,),
 }
 """The YAML blocks that name files which the page leaves to the reader. Their keys must still be known."""
 NEED_OTHER_FILES = (
     "examples/fedins/cifar10.yaml",
+    "examples/flights/flights.yaml",
     "examples/flower_deployment/scenario.yaml",
     "scenarios/cards/fedstale-carbon-mnist.yaml",
     "scenarios/cards/fleet-extrasensory.yaml",
