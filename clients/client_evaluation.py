@@ -9,7 +9,6 @@ from math import prod
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 
 from fedsim.clients import gpu
 from fedsim.clients.evaluation import EvaluationChunkResults, EvaluationRunner, Evaluator
@@ -17,7 +16,7 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.kernel_selection import count_clients_fitting_in_memory
 from fedsim.clients.kernels.native.examples import Batch
 from fedsim.clients.personal.prediction import Predictor
-from fedsim.core import ClientData, Examples, LocalTrainingConfig, rng
+from fedsim.core import ClientData, Examples, LocalTrainingConfig
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.data import get_own_test
 from fedsim.data import Partitioned
@@ -41,14 +40,6 @@ def select_client_test_data(data: ClientData) -> Any | None:
     Like the training data, the result provides the members `num_examples` and `rows`.
     """
     return get_own_test(data)
-
-
-def sample_evaluation_clients(counts: npt.NDArray[np.int64], sample_size: int | None, seed: int) -> Ids:
-    """Return the sorted IDs of the clients to evaluate: all that have examples, or a seeded sample of `sample_size`."""
-    eligible = np.flatnonzero(counts).astype(np.int64)
-    if sample_size is None or sample_size >= len(eligible):
-        return eligible
-    return np.sort(eligible[rng.create_generator(seed, "evaluate.clients").permutation(len(eligible))[:sample_size]])
 
 
 @dataclass(frozen=True)

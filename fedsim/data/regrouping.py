@@ -7,7 +7,8 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.core.rng import Mask
+from fedsim.core.contracts import Ids
+from fedsim.core.rng import Mask, create_generator
 from fedsim.data.partitioned import Partitioned, assign_test_examples
 from fedsim.data.reading.validation_set import load_into_memory
 from fedsim.data.synthetic import SyntheticData
@@ -31,18 +32,32 @@ def pool_training_examples(data: ClientData, held_out: Mask) -> Partitioned:
     return replace(loaded, order=order, offsets=np.array([0, len(order)], loaded.offsets.dtype))
 
 
-def share_test_set(data: ClientData) -> Partitioned:
-    """Return the data with the whole test set as each client's own test set."""
+def sample_evaluation_clients(counts: Ids, sample_size: int | None, seed: int) -> Ids:
+    """Return the sorted IDs of the clients to evaluate: all that have examples, or a seeded sample of `sample_size`."""
+    eligible = np.flatnonzero(counts).astype(np.int64)
+    if sample_size is None or sample_size >= len(eligible):
+        return eligible
+    return np.sort(eligible[create_generator(seed, "evaluate.clients").permutation(len(eligible))[:sample_size]])
+
+
+def share_test_set(data: ClientData, sample_size: int | None, seed: int) -> Partitioned:
+    """Return the data with the whole test set as each client's own test set.
+
+    If that takes too much memory, only the clients of `sample_evaluation_clients` get it.
+    """
     loaded = _to_partitioned(data, "evaluate.shared_test")
     count = len(loaded.test or ())
-    if count * loaded.num_clients > MAX_SHARED_TEST_INDICES:
+    sizes = np.full(loaded.num_clients, count)
+    if sizes.sum() > MAX_SHARED_TEST_INDICES:
+        sizes *= np.isin(np.arange(len(sizes)), sample_evaluation_clients(sizes, sample_size, seed))
+    num_scored = np.count_nonzero(sizes)
+    if sizes.sum() > MAX_SHARED_TEST_INDICES:
         raise ScenarioError(
-            f"evaluate.shared_test: {loaded.num_clients:,} clients with {count:,} test examples each are too many; "
-            "set evaluate.clients in the scenario, so that each client uses its own data"
+            f"evaluate.clients: {num_scored:,} clients are too many to score each on all {count:,} test examples; "
+            f"set it to at most {max(1, MAX_SHARED_TEST_INDICES // count):,}"
         )
-    order = np.tile(np.arange(count), loaded.num_clients)
-    offsets = count * np.arange(loaded.num_clients + 1)
-    return replace(loaded, own=None, test_index=(order, offsets))
+    order = np.tile(np.arange(count), num_scored)
+    return replace(loaded, own=None, test_index=(order, np.append(0, sizes.cumsum())))
 
 
 def _to_partitioned(data: ClientData, key: str) -> Partitioned:

@@ -21,7 +21,9 @@ class Ends(NamedTuple):
     best: float = nan
 
 
-def describe_collapsed_seeds(metric: str, ends: Mapping[int, Ends], catalog: MetricCatalog | None = None) -> str:
+def describe_collapsed_seeds(
+    metric: str, ends: Mapping[int, Ends], catalog: MetricCatalog | None = None, *, in_percent: bool = False
+) -> str:
     """Name the collapsed seeds. Return "" if there are none.
 
     >>> describe_collapsed_seeds("test_accuracy", {0: Ends(0.1, 0.9), 1: Ends(0.1, 0.32), 2: Ends(0.1, 0.86)})
@@ -31,13 +33,18 @@ def describe_collapsed_seeds(metric: str, ends: Mapping[int, Ends], catalog: Met
     if not collapsed:
         return ""
     final = {seed: run.after for seed, run in ends.items() if isfinite(run.after)}
-    values = ", ".join(f"{final[seed]:.3g}" for seed in collapsed)
-    others = median(value for seed, value in final.items() if seed not in collapsed)
+    values = ", ".join(format_score(final[seed], in_percent=in_percent) for seed in collapsed)
+    others = format_score(median(final[seed] for seed in final.keys() - collapsed), in_percent=in_percent)
     noun, pronoun = ("seed", "it") if len(collapsed) == 1 else ("seeds", "them")
     return (
-        f"collapsed on {noun} {', '.join(map(str, collapsed))} ({values}, against a median of {others:.3g} on the "
+        f"collapsed on {noun} {', '.join(map(str, collapsed))} ({values}, against a median of {others} on the "
         f"others); the mean includes {pronoun}"
     )
+
+
+def format_score(value: float, *, in_percent: bool) -> str:
+    """Format a score for a sentence."""
+    return f"{100 * value:.1f} %" if in_percent else f"{value:.3g}"
 
 
 def find_collapsed_seeds(metric: str, ends: Mapping[int, Ends], catalog: MetricCatalog) -> list[int]:

@@ -14,6 +14,7 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import is_global_model_untrained
 from fedsim.task.config import LearningTask, name_score
 
+ON_TRAINING = ", on training examples"
 _PER_CLIENT_SCORE = re.compile(r"(client|cluster_client|personal|last_seen)_|group_(?!weight|participation)\w+\.")
 _WRITTEN_SCORE = re.compile(r"^task:\n(?:  .*\n)*?  score: (?:test_)?(\w+)$", re.MULTILINE)
 
@@ -101,8 +102,10 @@ def mark_training_score(metric: str, summaries: Iterable[Summary]) -> str:
     """Return a suffix for the title of a metric that one of the runs measured on training examples, or else ""."""
     if metric == "client_updates" or not _PER_CLIENT_SCORE.match(metric):
         return ""
-    on_training = any(_get_section(summary, "judged").get("on") == ON_TRAINING_EXAMPLES for summary in summaries)
-    return ", on training examples" if on_training else ""
+    scored_on = {str(on) for summary in summaries if (on := _get_section(summary, "judged").get("on"))}
+    if ON_TRAINING_EXAMPLES not in scored_on:
+        return ""
+    return ON_TRAINING if len(scored_on) == 1 else ", partly on training examples"
 
 
 def _is_plain_gossip(summary: Summary) -> bool:

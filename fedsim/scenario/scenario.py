@@ -360,10 +360,16 @@ class Scenario:
         loaded = load_split_data(self)
         if self.reference == "centralized":
             held_out = draw_held_out_clients(self.evaluate.held_out, loaded.num_clients, self.effective_data_seed)
-            return pool_training_examples(share_test_set(loaded) if self.evaluate.shared_test else loaded, held_out)
+            return pool_training_examples(self._share_test_set(loaded), held_out)
         if self.pooled:
             loaded = pool_examples(loaded)
-        return share_test_set(loaded) if self.evaluate.shared_test else loaded
+        return self._share_test_set(loaded)
+
+    def _share_test_set(self, data: ClientData) -> ClientData:
+        if not self.evaluate.shared_test:
+            return data
+        clients = self.evaluate.clients
+        return share_test_set(data, clients if isinstance(clients, int) else None, self.seed)
 
     @property
     def rescales_stored_updates(self) -> bool:

@@ -206,3 +206,29 @@ def test_equal_references_leave_no_gap():
     study = compare(client={"local_steps": 1, "lr": 0.0})
     assert "closes" not in str(study)
     assert "no gap" in " ".join(str(study).split())
+
+
+def write_blobs(count):
+    labels = np.arange(count) % 4
+    features = np.random.default_rng(0).normal(size=(count, 4)) + 4 * np.eye(4)[labels]
+    np.savez("rows.npz", x=features.astype("float32"), y=labels)
+    return {"dataset": "npz", "path": "rows.npz"}
+
+
+def test_local_gives_held_out_clients_no_score():
+    data = write_blobs(400) | {"clients": 8, "test_per_client": 0.2}
+    evaluate = {"clients": "all", "held_out": 0.25, "personal_epochs": 1}
+    study = compare(data=data, model="linear", task={}, evaluate=evaluate, compare=["fedavg", "local"])
+    metric = "personal_accuracy_held_out"
+    assert [metric in run.summary["final"] for run in open_runs(study).values()] == [True, False]
+    assert study.table[metric].isna().tolist() == [False, True]
+    assert "Local: held-out clients never train" in Path("study/table.md").read_text()
+
+
+def test_local_scores_a_hundred_of_ten_thousand_clients():
+    data = write_blobs(100_000) | {"clients": 10_000}
+    cohorts = {"kind": "uniform", "size": 10}
+    study = compare(data=data, model="linear", task={}, rounds=1, participation=cohorts, compare=["fedavg", "local"])
+    summary = open_runs(study)["local"].summary
+    assert (summary["judged"]["clients"], summary["judged"]["of"]) == (100, 10_000)
+    assert summary["final"]["num_never_seen"] == 0

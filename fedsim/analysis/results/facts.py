@@ -120,7 +120,8 @@ def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]
     is_score = re.fullmatch("test_.*|personal_.*_mean", metric) and results.runs.catalog.define(metric).better
     if not (is_score or metric in {*MAIN_METRICS} - {"consensus_distance"}):
         return
-    if text := describe_collapsed_seeds(metric, read_ends(results, label, metric), results.runs.catalog):
+    ends = read_ends(results, label, metric)
+    if text := describe_collapsed_seeds(metric, ends, results.runs.catalog, in_percent=results.shows_percent(metric)):
         yield f"{results.get_title(metric)} {text}"
 
 
@@ -185,6 +186,31 @@ def _unequal_conditions(results: Results, label: str, metric: str) -> Iterator[s
     for run in results.groups[label]:
         if run.entry and run.entry.conditions:
             yield f"not compared under equal conditions ({run.entry.conditions})"
+
+
+def _read_privacy(results: Results, label: str) -> dict[str, str] | None:
+    """Return a method's section `privacy`, or None if no run has recorded its settings."""
+    for run in results.groups[label]:
+        if run.row.scenario:
+            return {key: value for key, value in sorted(run.signature) if key.startswith("privacy.")}
+    return None
+
+
+def _unequal_privacy(results: Results, label: str, metric: str) -> Iterator[str]:
+    own = _read_privacy(results, label) if metric == GENERAL else None
+    if own is None:
+        return
+    private = {name: keys for other, name in results.titles.items() if (keys := _read_privacy(results, other))}
+    if private and not own:
+        yield f"trained without the differential privacy of {', '.join(private)}, so differences include its cost"
+    elif unequal := [key for key in own if any(keys.get(key) != own[key] for keys in private.values())]:
+        shown = ["privacy.kind"] if "privacy.kind" in unequal else unequal
+        yield f"trained with {', '.join(f'{key}={own[key]}' for key in shown)}"
+
+
+def _held_out_alone(results: Results, label: str, metric: str) -> Iterator[str]:
+    if any(run.lacks_own_models(metric) for run in results.groups[label]):
+        yield "held-out clients never train, so they have no model of their own to score"
 
 
 def _same_days(results: Results, label: str, metric: str) -> Iterator[str]:
@@ -300,6 +326,7 @@ def _zero_spectral_gap(results: Results, label: str, metric: str) -> Iterator[st
 CAVEATS = (
     _unreliable_scores,
     _naive_forecast,
+    _unequal_privacy,
     _unequal_conditions,
     _same_days,
     _own_pace,
@@ -307,6 +334,7 @@ CAVEATS = (
     _collapsed_seeds,
     _own_models,
     _unevaluated_clients,
+    _held_out_alone,
     _tenths,
     _gossip_mean_model,
     _average_model,

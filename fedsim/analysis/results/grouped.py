@@ -16,6 +16,7 @@ import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.decisions import Limit, Paired
+from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.run_grouping import label_groups
 from fedsim.analysis.results.run_set import (
@@ -109,6 +110,7 @@ class Results:
     last : the number of final evaluations to average.
     any_data : as in `RecordedRun.choose_metric`.
     described : the methods by label. By default, their runs describe them.
+    in_percent : whether notes give a fraction in percent, as the view around them does.
     """
 
     runs: RunSet
@@ -117,6 +119,7 @@ class Results:
     last: int = 1
     any_data: bool = False
     described: Mapping[str, Method] | None = None
+    in_percent: bool = False
 
     @classmethod
     def from_repeats(cls, runs: RunSet, prefix: str = "") -> Results:
@@ -213,6 +216,16 @@ class Results:
     def get_title(self, metric: str) -> str:
         """Return a metric's name, with a note if it was measured on training examples."""
         return self.runs.get_title(metric) + note_training_examples(metric, self.runs.runs)
+
+    def shows_percent(self, metric: str) -> bool:
+        """Return whether notes give this metric in percent."""
+        return self.in_percent and self.runs.catalog.define(metric).most == 1
+
+    def format_value(self, value: float, metric: str) -> str:
+        """Format a metric's value for a note."""
+        if self.shows_percent(metric):
+            return f"{100 * value:.1f} %"
+        return choose_digits(value, self.runs.define(metric)).format(value)
 
     def read_curve(self, run: RecordedRun, metric: str) -> Series | None:
         """Return a run's (rounds, values), or None if the metric is not measured."""

@@ -9,13 +9,13 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from math import isfinite, nan
 from typing import Literal, get_args
 
 import numpy as np
 
 from fedsim.analysis.results.decisions import INTERVALS, OBSTACLES, RELATIONS, UNBEATEN, Decision
+from fedsim.analysis.results.differences import describe_differences
 from fedsim.analysis.results.facts import GENERAL, Settings, list_caveats
 from fedsim.analysis.results.grouped import Results, find_last
 from fedsim.analysis.results.measures import (
@@ -59,8 +59,6 @@ Spread = Literal["sd", "ci", "none"]
 MARKS = {"better": "*", "different": "*", "worse": "▽"}
 MAX_CELLS = 100_000
 MAX_DIGITS = 12
-_SHARED_SECTIONS = ("data", "model", "rounds", "validation")
-"""The sections in which rivals should agree."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,6 +82,8 @@ class TableOptions:
     caption: bool = False
     follows_study: bool = False
     """Whether final values average as many evaluations as their study did."""
+    are_trials: bool = False
+    """Whether the runs are trials of tuning, which gives more seeds to the better ones."""
 
     def __post_init__(self) -> None:
         if self.spread not in get_args(Spread):
@@ -120,6 +120,8 @@ class Cell:
     """The number of seeds that a complete cell has."""
     marks: Mapping[str, str] = field(default_factory=dict)
     """As in `RunSet.list_marks`."""
+    own_marks: Sequence[str] = ()
+    """As in `RunSet.list_own_marks`."""
     decision: Decision | None = None
     """Against the baseline."""
 
@@ -223,14 +225,20 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
         for column, cell in zip(columns, own, strict=True):
             members = picked.get((*row, *column.place), {}).values()
             cell.marks = runs.list_marks(column.measure.cost or column.measure.metric, members)
+            if column.measure.cost is None:
+                cell.own_marks = runs.list_own_marks(column.measure.metric, members)
+            if options.are_trials and cell.samples:
+                cell.expected = len(cell.samples)
+                cell.own_marks = [*cell.own_marks, count_noun(cell.expected, "seed")]
     table = MainTable(options, row_keys, column_keys, rows, columns, cells)
-    table = replace(table, settings=_split_by_setting(runs, keys, groups, options.last))
+    table = replace(table, settings=_split_by_setting(runs, keys, groups, options))
     baseline = _compare_rivals(table, groups)
     table.notes.extend(_describe_table(table, expected, baseline))
     if measures[0].budget is None and measures[0].target is None:
         table.notes.extend(describe_gaps(table.settings, measures[0].metric))
     if repeats := sum(len(groups[place]) - len(seeds) for place, seeds in picked.items()):
         table.notes.append(f"Left out: {count_noun(repeats, 'run')} with a repeated seed.")
+    table.notes.extend(describe_differences(keys, {place: groups[place] for place in runs.order(keys, groups)}))
     table.notes.extend(runs.describe_earlier_runs(keys))
     budgets = [measure.budget[0] for measure in measures if measure.budget is not None]
     budgets += [measure.cost for measure in costs if measure.cost]
@@ -241,7 +249,7 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
 
 
 def _split_by_setting(
-    runs: RunSet, keys: Sequence[str], groups: Mapping[Coordinates, Sequence[RecordedRun]], last: int
+    runs: RunSet, keys: Sequence[str], groups: Mapping[Coordinates, Sequence[RecordedRun]], options: TableOptions
 ) -> Settings:
     by_setting: dict[str, dict[str, Sequence[RecordedRun]]] = {}
     for place in runs.order(keys, groups):
@@ -249,7 +257,10 @@ def _split_by_setting(
             format_key_value(key, value) for key, value in zip(keys, place, strict=True) if key != METHOD
         )
         by_setting.setdefault(setting, {})[groups[place][0].name_method(keys)] = groups[place]
-    return {setting: Results.from_names(runs, named, last) for setting, named in by_setting.items()}
+    return {
+        setting: replace(Results.from_names(runs, named, options.last), in_percent=options.percent)
+        for setting, named in by_setting.items()
+    }
 
 
 def _choose_keys(runs: RunSet, options: TableOptions) -> tuple[list[str], list[str]]:
@@ -391,10 +402,6 @@ def _compare_rivals(table: MainTable, groups: Mapping[Coordinates, Sequence[Reco
         if present := {name: runs for name, runs in members[rest].items() if runs}:
             results = replace(Results.from_names(measure.runs, present, measure.last), baseline=baseline)
             _decide_cells(results, {name: comparable[name] for name in present if name in comparable}, measure, table)
-    together = (chain(*by_rival.values()) for by_rival in members.values())
-    unequal = {key for runs in together for key in list_differing_keys(runs)} - {*keys}
-    if unequal := {key for key in unequal if key.partition(".")[0] in _SHARED_SECTIONS}:
-        table.notes.append(f"The compared runs differ in {', '.join(sorted(unequal)[:8])}.")
     return baseline
 
 
@@ -495,7 +502,8 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
         "ci": f" ± half the {CONFIDENCE_LEVEL:.0%} confidence interval",
         "none": "",
     }
-    statistic = f"mean{spread[options.spread]} over {seeds} seeds" if seeds > 1 else "one seed"
+    count = f"up to {seeds}" if options.are_trials else seeds
+    statistic = f"mean{spread[options.spread]} over {count} seeds" if seeds > 1 else "one seed"
     table.notes.insert(0, f"{shown[0].upper()}{shown[1:]}: {statistic}.")
     if len(described) < len(table.measures):
         yield "Time and uploads count up to that round."

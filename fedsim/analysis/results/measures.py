@@ -12,7 +12,7 @@ import numpy as np
 from fedsim.analysis.results.definitions import find_mixed_definitions
 from fedsim.analysis.results.grouped import find_second_halves, reduce_curve
 from fedsim.analysis.results.paired_statistics import RoundsToTarget, rounds_to_target
-from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
 from fedsim.analysis.results.target import TargetMetricValue, is_within, parse_target
 from fedsim.analysis.results.update_error import ERROR_RATIO
 from fedsim.analysis.results.variance import average_between, describe_rounds, describe_second_half, is_estimate
@@ -154,11 +154,11 @@ class Measure:
         """The heading of the measure's columns."""
         if self.cost is not None:
             return self.runs.get_title(self.cost)
-        name = self.runs.get_title(self.metric)
+        name = self.runs.mark_title(self.metric)
         title = name if self.target is None else f"rounds to {self.target.describe(name)}"
         if self.budget is not None and list_time_caveats(self.runs, self.budget[0]):
             title += ", at an unreliable time"
-        return title + note_training_examples(self.metric, self.runs.runs)
+        return title
 
     @property
     def description(self) -> str:

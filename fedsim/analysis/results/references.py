@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from math import isfinite
 
 from fedsim.analysis.results.decisions import Paired
-from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.metrics.client_scores import SHARED_TEST_SET
@@ -14,12 +13,7 @@ from fedsim.metrics.client_scores import SHARED_TEST_SET
 
 def find_reference(results: Results, label: str) -> str | None:
     """Return `centralized` or `local` if a method is that reference."""
-    for run in results.groups[label][:1]:
-        if run.get_value("pooled") == "reference":
-            return "centralized"
-        if run.get_value("personal.reference") == "true":
-            return "local"
-    return None
+    return next((run.reference for run in results.groups[label]), None)
 
 
 def list_federated(results: Results) -> list[str]:
@@ -73,7 +67,7 @@ def _describe_gap(results: Results, references: Mapping[str, str], metric: str) 
     if paired.obstacles or declaration.better is None or not means.keys() >= {central, alone}:
         return ""
     names = {label: method.name for label, method in results.methods.items()}
-    ends = [f"{names[one]} ({choose_digits(means[one], declaration).format(means[one])})" for one in (alone, central)]
+    ends = [f"{names[one]} ({results.format_value(means[one], metric)})" for one in (alone, central)]
     gap = means[central] - means[alone]
     difference = paired.judge(central, alone).interval
     # A share of a gap that may be noise could have any size.

@@ -11,8 +11,8 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
-from functools import cache, cached_property, lru_cache, reduce
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache, reduce
 from operator import ior
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ import numpy as np
 
 from fedsim.analysis.results.definitions import find_mixed_definitions, note_label_unit
 from fedsim.analysis.results.methods import NUM_COLORS, assign_styles
+from fedsim.analysis.results.omitted_values import can_omit
 from fedsim.analysis.results.own_runs import PlannedRow
 from fedsim.analysis.results.recorded import RecordedRow
 from fedsim.analysis.results.run_grouping import IGNORED_SECTIONS, MAX_CACHED_LENGTH, SECTION_PATTERN, flatten_yaml
@@ -35,7 +36,6 @@ from fedsim.analysis.results.variance import (
 )
 from fedsim.analysis.run_result import SUCCESS_STATUSES
 from fedsim.core import ScenarioError
-from fedsim.core.config.serialization import FORMER_DEFAULTS, get_unhashed_value, serialize_config_value
 from fedsim.core.wording import count_noun
 from fedsim.metrics.catalog import MetricCatalog, read_catalog
 from fedsim.metrics.client_scores import SHARED_TEST_SET
@@ -48,7 +48,7 @@ from fedsim.metrics.doubts import (
     get_subject,
     is_held_out_score,
 )
-from fedsim.metrics.main_metric import add_planned_score, choose_main_metric, mark_training_score
+from fedsim.metrics.main_metric import ON_TRAINING, add_planned_score, choose_main_metric, mark_training_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
 from fedsim.metrics.missing_tenths import explain_missing_tenth
@@ -58,14 +58,11 @@ from fedsim.metrics.validity import is_global_model_untrained, is_measured
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.run_folder.discovery import read_replaced_runs
 from fedsim.run_folder.migrations.doubts import find_probe_doubt, infer_doubts
-from fedsim.scenario import Scenario
-from fedsim.scenario.config_types import list_config_classes
 from fedsim.scenario.paper_names import (
     PLAIN_AVERAGING,
     TAG_KEYS,
     MethodPart,
     find_built_in_parts,
-    flatten_settings,
     format_method_name,
     format_setting,
 )
@@ -78,6 +75,7 @@ METHOD = "strategy"
 NO_VALUE = "none"
 UNRELIABLE = ", unreliable"
 _MARKS = re.compile(r"(, (partly )?from the probe)?(, unreliable)?$")
+_MODE = re.compile(r"(?!true$|false$|null$)[a-z_]+")
 _NAME_AND_SEED = re.compile(r"name: .*\n(?: .*\n)*seed: \d+\n(?=[a-z])")
 _SECTION_START = re.compile(r"\n(?=[a-z])")
 _IRRELEVANT_SECTIONS = IGNORED_SECTIONS - {"evaluate"}
@@ -87,25 +85,15 @@ Coordinates = tuple[str, ...]
 """A run's values of some keys."""
 
 
-@cache
-def list_later_defaults() -> frozenset[tuple[str, str]]:
-    """Return the (option, value) pairs that an older release could not write, because it lacked the option."""
-    later = (field for cls in list_config_classes(Scenario) for field in fields(cls) if field.metadata.get("later"))
-    defaults = (flatten_settings(serialize_config_value(get_unhashed_value(f)), f.name) for f in later)
-    former = {(key, value) for key, (_, value) in FORMER_DEFAULTS.items()}
-    return frozenset(pair for flat in defaults for pair in flat.items()) | former
-
-
 @lru_cache(maxsize=2_000)  # Thousands of runs then share their pairs.
 def _keep_if_relevant(setting: tuple[str, str]) -> tuple[str, str] | None:
-    key, value = setting
-    is_irrelevant = key.partition(".")[0] in _IRRELEVANT_SECTIONS or key in _IRRELEVANT_KEYS
-    return None if is_irrelevant or value == "null" or _is_later_default(key, value) else setting
+    key, _ = setting
+    return None if key.partition(".")[0] in _IRRELEVANT_SECTIONS or key in _IRRELEVANT_KEYS else setting
 
 
-def _is_later_default(key: str, value: str) -> bool:
-    names = key.split(".")
-    return any((".".join(names[start:]), value) in list_later_defaults() for start in range(len(names)))
+def _select_relevant(settings: Mapping[str, str]) -> frozenset[tuple[str, str]]:
+    pairs = filter(None, map(_keep_if_relevant, settings.items()))
+    return frozenset(pair for pair in pairs if not can_omit(pair[0], settings))
 
 
 _format_setting = lru_cache(maxsize=2_000)(format_setting)
@@ -120,7 +108,7 @@ def _parse_settings(scenario: str) -> tuple[dict[str, str], frozenset[tuple[str,
             return reduce(ior, values, {}), frozenset().union(*relevant)
     flat = flatten_yaml(scenario)
     settings = dict(zip(flat, map(_format_setting, flat.values()), strict=True))
-    return settings, frozenset(filter(None, map(_keep_if_relevant, settings.items())))
+    return settings, _select_relevant(settings)
 
 
 _parse_shared_settings = lru_cache(maxsize=1_000)(_parse_settings)
@@ -156,6 +144,19 @@ class RecordedRun:
         """How the run evaluated single clients."""
         return self.get_summary_section("judged")
 
+    @property
+    def reference(self) -> str | None:
+        """`centralized` or `local` if the run is that reference."""
+        if self.get_value("pooled") == "reference":
+            return "centralized"
+        return "local" if self.get_value("personal.reference") == "true" else None
+
+    def lacks_own_models(self, metric: str) -> bool:
+        """Return whether a metric scores held-out clients, which under local training never get a model."""
+        if not (metric.startswith("personal_") and metric.endswith("_held_out")):
+            return False
+        return self.get_value("personal.method") == "local" and self.get_value("evaluate.personal_epochs") is None
+
     def choose_metric(self, metric: str, *, any_data: bool = False) -> str | None:
         """Return the recorded metric that represents `metric`, or None if the run has no meaningful value of it.
 
@@ -163,6 +164,8 @@ class RecordedRun:
         models stand in for it on the shared test set. A view that marks stand-ins passes `any_data`, to get those on
         the clients' own test data too.
         """
+        if self.lacks_own_models(metric):
+            return None
         is_valid = is_measured(metric, self.row.summary)
         if is_valid and not is_global_model_untrained(self.row.summary):
             final = self.get_summary_section("final")
@@ -224,7 +227,8 @@ class RecordedRun:
         return self._parsed[1]
 
     @cached_property
-    def _method_parts(self) -> Mapping[str, MethodPart]:
+    def method_parts(self) -> Mapping[str, MethodPart]:
+        """The components that give the method its name, by the key of their section."""
         with suppress(TypeError, KeyError, AttributeError):
             recorded = {
                 key: MethodPart(name=str(part["name"]), options={k: str(v) for k, v in part["options"].items()})
@@ -253,14 +257,14 @@ class RecordedRun:
 
     def name_method(self, shown: Collection[str] = ()) -> str:
         """Return the method's name, without the options that the keys in `shown` display elsewhere."""
-        if self.entry is not None and self.entry.name != format_method_name(self._method_parts):
+        if self.entry is not None and self.entry.name != format_method_name(self.method_parts):
             return self.entry.name
         # Comparisons of earlier releases have no plan, but their runs are named "scenario: variant".
         variant = self.row.name.partition(": ")[2]
         tags = (self.row.strategy, self.settings.get("personal.method"))
         if self.entry is None and variant and "=" not in variant and variant not in tags:
             return variant
-        return format_method_name(self._method_parts, without=shown)
+        return format_method_name(self.method_parts, without=shown)
 
     @property
     def title(self) -> str:
@@ -298,14 +302,17 @@ def note_training_examples(metric: str, runs: Iterable[RecordedRun]) -> str:
 
 
 def list_differing_keys(runs: Iterable[RecordedRun]) -> list[str]:
-    """Return the keys in which runs differ: axes of `across:` first, then keys that select a section, then others."""
+    """Return the keys in which runs differ: axes of `across:`, keys that select a section or a mode, then others."""
     started = [run for run in runs if run.row.scenario or run.row.strategy]
     signatures = {run.signature for run in started}
     if len(signatures) < 2:
         return []
-    keys = {key for key, _ in frozenset.union(*signatures) - frozenset.intersection(*signatures)}
+    pairs = frozenset.union(*signatures) - frozenset.intersection(*signatures)
     axes = [axis for axis in list_axes(started) if len({run.get_value(axis) for run in started}) > 1]
-    return [*axes, *sorted(keys - {*axes}, key=lambda key: (key.rpartition(".")[2] not in TAG_KEYS, key))]
+    # A number often follows from a mode, as `data.gap` does from `data.split_by`.
+    modes = {key for key, value in pairs if _MODE.fullmatch(value) and not key.endswith(".sha256")}
+    keys = {key for key, _ in pairs} - {*axes}
+    return [*axes, *sorted(keys, key=lambda key: (key.rpartition(".")[2] not in TAG_KEYS, key not in modes, key))]
 
 
 def list_axes(runs: Iterable[RecordedRun]) -> list[str]:
@@ -361,6 +368,7 @@ class RunSet:
         self._curves: dict[RunMetricKey, Series] = {}
         self._read_metrics: set[str] = set()
         self._doubts: dict[str, dict[str, str]] = {}
+        self._shared_marks: dict[str, list[str]] = {}
 
     @classmethod
     def from_runs(cls, store: Store | None, runs: Iterable[RecordedRun]) -> RunSet:
@@ -740,6 +748,34 @@ class RunSet:
     def get_title(self, metric: str) -> str:
         """Return a metric's name for tables and figures."""
         return get_display_name(metric, self.define(metric))
+
+    def list_caveat_marks(self, metric: str, runs: Iterable[RecordedRun]) -> list[str]:
+        """Return the words that qualify a metric of some of the runs."""
+        runs = list(runs)
+        marks = []
+        if any(run.row.run in self.find_doubts(metric) for run in runs):
+            marks.append(UNRELIABLE.removeprefix(", "))
+        if any(note_training_examples(metric, [run]) for run in runs):
+            marks.append(ON_TRAINING.removeprefix(", "))
+        return marks
+
+    def list_shared_marks(self, metric: str) -> list[str]:
+        """Return the marks that hold for all runs, so that they belong in a title."""
+        if metric not in self._shared_marks:
+            marks = self.list_caveat_marks(metric, self.runs)
+            for run in (run for run in self.runs if marks and run.row.status != "failed"):
+                marks = [mark for mark in self.list_caveat_marks(metric, [run]) if mark in marks]
+            self._shared_marks[metric] = marks
+        return self._shared_marks[metric]
+
+    def list_own_marks(self, metric: str, runs: Iterable[RecordedRun]) -> list[str]:
+        """Return the marks of a row or a curve that `mark_title` leaves out."""
+        return [mark for mark in self.list_caveat_marks(metric, runs) if mark not in self.list_shared_marks(metric)]
+
+    def mark_title(self, metric: str, title: str | None = None) -> str:
+        """Return a metric's title with only the marks that hold for all runs."""
+        title = self.get_title(metric) if title is None else title
+        return ", ".join([title.removesuffix(UNRELIABLE), *self.list_shared_marks(metric)])
 
     def add_curves(self, curves: Mapping[RunMetricKey, Series]) -> None:
         """Add the curves of runs that have no files."""

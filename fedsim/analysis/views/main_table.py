@@ -55,9 +55,9 @@ def _choose_unit(table: MainTable, measure: Measure) -> TimeUnit:
 
 def _format_cell(table: MainTable, column: Column, cell: Cell, unit: TimeUnit) -> CellText:
     speedup = f"{cell.speedup:.1f}×" if isfinite(cell.speedup) else ""
-    note = ", ".join(filter(None, (speedup, describe_problems(cell))))
+    notes = [*filter(None, (speedup, describe_problems(cell)))]
     if not cell.values:
-        return CellText(note=note)
+        return CellText(note=", ".join(notes))
     mean = cell.mean / unit.seconds
     digits = _choose_digits(table, column, mean)
     mark = ""
@@ -69,7 +69,7 @@ def _format_cell(table: MainTable, column: Column, cell: Cell, unit: TimeUnit) -
         mean=(">" if cell.problems[UNREACHED] else "") + digits.format(mean),
         spread=digits.format(cell.spread / unit.seconds) if isfinite(cell.spread) else "",
         mark=mark,
-        note=note,
+        note=", ".join([*notes, *cell.own_marks]),
         bold=table.options.is_bold(cell),
     )
 

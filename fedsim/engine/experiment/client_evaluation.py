@@ -15,7 +15,6 @@ from fedsim.clients.client_evaluation import (
     ClientEvaluator,
     average_by_participation_decile,
     build_fine_tuning_config,
-    sample_evaluation_clients,
     select_client_test_data,
     summarize_per_client_metric,
 )
@@ -25,6 +24,7 @@ from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.needs import has_server
 from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.core.rng import Mask
+from fedsim.data.regrouping import sample_evaluation_clients
 from fedsim.metrics.client_scores import (
     ON_TRAINING_EXAMPLES,
     SHARED_TEST_SET,
@@ -37,6 +37,7 @@ from fedsim.metrics.metric import CLIENT_STATISTICS, GROUPS_BY_MODEL_KIND
 from fedsim.metrics.missing_tenths import MISSING_TENTHS, NO_TEST_EXAMPLE, NOT_SAMPLED
 from fedsim.participation.held_out_clients import draw_held_out_clients
 from fedsim.participation.membership import Membership
+from fedsim.personal.local import LocalOnly
 from fedsim.scenario import Scenario
 from fedsim.task import LearningTask
 from fedsim.task.metrics.rates import average_defined
@@ -102,6 +103,7 @@ class ClientEvaluation:
     evaluates_last_trained : whether the workers also evaluate the model that each client trained most recently.
     weights : (M,) the clients' weights in the mean, unless they count equally.
     named_groups : (M,) the members of each of the scenario's `groups`.
+    trains_alone : whether nothing is shared, so that a held-out client has only the initial model.
     """
 
     evaluator: ClientEvaluator
@@ -112,6 +114,7 @@ class ClientEvaluation:
     evaluates_last_trained: bool = False
     weights: Ids | None = None
     named_groups: Mapping[str, Mask] = field(default_factory=dict)
+    trains_alone: bool = False
 
     @property
     def probabilities(self) -> Vector | None:
@@ -191,7 +194,7 @@ class ClientEvaluation:
                 metrics[f"{prefix}_mean"] = float(np.average(counted[known], weights=self.weights[known]))
             if self.ranking is not None:
                 metrics |= self.ranking.average(prefix, scores.clients, counted)
-            for key in GROUPS_BY_MODEL_KIND[kind]:
+            for key in self._list_groups(kind):
                 if len(group_scores := values[groups[key] & ~np.isnan(values)]):
                     metrics[f"{prefix}_{key}"] = float(group_scores.mean())
             if kind == "client":
@@ -200,6 +203,11 @@ class ClientEvaluation:
                 tag = f"{lengths[0]}-{lengths[-1]}" if len(lengths) > 1 else str(lengths[0])
                 metrics[f"{prefix}_absent.{tag}"] = mean
         return metrics | {f"num_{key}": float(groups[key].sum()) for key in self._separately_reported_client_groups}
+
+    def _list_groups(self, kind: str) -> list[str]:
+        lacks_model = kind == "personal" and self.trains_alone and self.evaluator.fine_tuning is None
+        scores_held_out = self.is_held_out.any() and not lacks_model
+        return [key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or scores_held_out]
 
     def _compute_score_per_client(
         self, models: ServerModels, evaluate: Callable[[ClientEvaluator, Parameters], Vector]
@@ -245,7 +253,7 @@ class ClientEvaluation:
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
         names = [f"num_{key}" for key in self._separately_reported_client_groups]
         for kind in self._evaluated_model_kinds:
-            groups = (key for key in GROUPS_BY_MODEL_KIND[kind] if key != "held_out" or self.is_held_out.any())
+            groups = self._list_groups(kind)
             names += [f"{kind}_{self.evaluator.metric.name}_{key}" for key in (*CLIENT_STATISTICS, *deciles, *groups)]
             if prefix := PREFIX_BY_MODEL_KIND.get(kind):
                 names += [f"{prefix}_{self.evaluator.metric.name}.{name}" for name in self.named_groups]
@@ -343,7 +351,15 @@ def create_client_evaluation(
     for name in (name for name, members in named.items() if not members.any()):
         log.warning("evaluate.clients: no client of the group %s is scored, so it has no score of its own", name)
     return ClientEvaluation(
-        clients, ranking, description, held_out[chosen], has_own_models, scenario.evaluate.last_seen, weights, named
+        clients,
+        ranking,
+        description,
+        held_out[chosen],
+        has_own_models,
+        scenario.evaluate.last_seen,
+        weights,
+        named,
+        trains_alone=isinstance(scenario.personal, LocalOnly),
     )
 
 

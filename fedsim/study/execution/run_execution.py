@@ -444,7 +444,7 @@ def identify_data(scenario: Scenario, inputs: Sequence[HashedInputFile]) -> tupl
         scenario.loss_target_kind,
         scenario.validation,
         scenario.pooled,
-        scenario.evaluate.shared_test,
+        (scenario.evaluate.clients, scenario.seed) if scenario.evaluate.shared_test else None,
         scenario.evaluate.held_out,
         scenario.task is not None and scenario.task.ignore_index is not None,
         None if scenario.task is None else scenario.task.positive,
