@@ -178,6 +178,7 @@ def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
     monkeypatch.setattr("fedsim.analysis.comparison_files.draw_tuning", lambda *_: b"")
     monkeypatch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
+    monkeypatch.setattr("fedsim.analysis.render.figures.render_inline_svg", lambda *_: "")
 
 
 @pytest.fixture(

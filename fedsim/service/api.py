@@ -20,6 +20,7 @@ from fedsim.analysis.results.outlines import read_outlines
 from fedsim.analysis.results.participation import compute_participation_grid, summarize_client_participation
 from fedsim.analysis.results.run_grouping import find_distinguishing_settings
 from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.results.troubles import Trouble, find_troubles
 from fedsim.analysis.results.vectors import ClientGraph, read_client_graph
 from fedsim.analysis.views.clients import build_client_score_plot_data
 from fedsim.analysis.views.dashboard import Drawing
@@ -73,6 +74,21 @@ class ServiceState:
     def trials(self) -> Trials:
         """The databases of the studies' tuning trials."""
         return Trials(self.store)
+
+    @cached_property
+    def index(self) -> RunIndex:
+        """The runs that are not trials."""
+        return RunIndex(self.store)
+
+    def are_trials(self, store: Store, runs: list[str]) -> bool:
+        """Return whether some of these runs of a database are trials of tuning."""
+        return store is not self.store or not find_trials(store).keys().isdisjoint(runs)
+
+    def find_troubles(self, store: Store, ids: list[str]) -> dict[str, Trouble]:
+        """Return the marks that the list gives these runs."""
+        stored = self.index.read() if store is self.store else {}
+        trials = RunSet(store, store.runs([run for run in ids if run not in stored])).runs
+        return find_troubles(store, [*filter(None, map(stored.get, ids)), *trials], stored.values())
 
     def find_store(self, *runs: str) -> Store:
         """Return the database that has one of these runs or trials. Raises HTTPException 404 if there is none."""
@@ -226,14 +242,14 @@ def _add_multi_run_routes(router: APIRouter, state: ServiceState) -> None:
         store, ids = state.find_compared(run)
         names = [name.replace("\0", "") for name in metric]
         try:
-            return run_comparison.build_main_table(store, ids, names, spread, state.trials, rank=rank)
+            return run_comparison.build_main_table(
+                store, ids, names, spread, state.trials, rank=rank, are_trials=state.are_trials(store, ids)
+            )
         except ScenarioError as error:
             raise HTTPException(400, str(error)) from error
 
 
 def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
-    index = RunIndex(state.store)
-
     def read_list(
         text: Annotated[
             Name, Query(description="Search text, as for /api/runs; also matches the methods' labels")
@@ -256,7 +272,10 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> run_groups.RunList:
         search = RunFilter(text, status=status, tag=tag or None)
         view = run_groups.ListView(search, where, by, column, sort, offset, limit)
-        return run_groups.read_list(state.find_trials(trials) if trials else index, view)
+        try:
+            return run_groups.read_list(state.find_trials(trials) if trials else state.index, view)
+        except ScenarioError as error:
+            raise HTTPException(400, str(error)) from error
 
     @router.get("/trials")
     def studies() -> list[str]:
@@ -264,9 +283,12 @@ def _add_group_routes(router: APIRouter, state: ServiceState) -> None:
         return state.trials.list_studies()
 
     @router.get("/groups", responses=NOT_FOUND_ERROR)
-    def groups(rows: Annotated[run_groups.RunList, Depends(read_list)]) -> Response:
+    def groups(
+        rows: Annotated[run_groups.RunList, Depends(read_list)],
+        pick: Annotated[tuple[Name, ...], Query(max_length=500, description="Run ids; `gone` lists the unknown")] = (),
+    ) -> Response:
         """List groups of runs, with the mean and the standard deviation of the runs' last values."""
-        return JSONResponse(rows.to_json())
+        return JSONResponse(rows.to_json() | {"gone": rows.list_gone(pick)})
 
     @router.get("/verdicts", responses=NOT_FOUND_ERROR)
     def verdicts(rows: Annotated[run_groups.RunList, Depends(read_list)]) -> Response:
@@ -335,9 +357,14 @@ def _add_page_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> Response:
         """Return the charts that compare runs. Unknown runs are left out, unless all are unknown."""
         store = state.find_store(*run)
-        page = pages.build_compare_page(store, run, metric, Drawing(x, band, smooth), is_apart=seeds == "apart")
-        are_trials = store is not state.store or not find_trials(store).keys().isdisjoint(run)
-        return JSONResponse(page | {"are_trials": are_trials})
+        troubles = state.find_troubles(store, run)
+        are_trials = state.are_trials(store, run)
+        drawing = Drawing(x, band, smooth)
+        return JSONResponse(
+            pages.build_compare_page(
+                store, run, metric, drawing, troubles, is_apart=seeds == "apart", are_trials=are_trials
+            )
+        )
 
     @router.get("/runs/{run}/charts", responses=NOT_FOUND_ERROR)
     def run_charts(
@@ -347,7 +374,9 @@ def _add_page_routes(router: APIRouter, state: ServiceState) -> None:
         smooth: Smooth = 1,
     ) -> Response:
         """Return the charts of a run's page, and its latest numbers."""
-        return JSONResponse(pages.build_run_page(state.find_store(run), run, Drawing(x, smooth=smooth), metric))
+        store = state.find_store(run)
+        trouble = state.find_troubles(store, [run]).get(run)
+        return JSONResponse(pages.build_run_page(store, run, Drawing(x, smooth=smooth), metric, trouble))
 
 
 def _add_single_run_routes(router: APIRouter, state: ServiceState) -> None:

@@ -18,7 +18,7 @@ MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", 
 DASHBOARD_FILES = (
     "index.html", "style.css", "icon.svg", "main.js", "dom.js", "format.js", "charts.js", "list.js", "run.js",
     "panels.js", "compare.js", "results.js", "list_controls.js", "list_table.js", "list_charts.js", "controls.js",
-    "target.js", "tuning.js", "verdicts.js",
+    "target.js", "tuning.js", "verdicts.js", "exports.js",
 )  # fmt: skip
 
 

@@ -189,7 +189,14 @@ def is_shown_in_percent(runs: RunSet, metric: str) -> bool:
 
 
 def build_main_table(
-    store: Store, ids: Sequence[str], metrics: Sequence[str], spread: str, trials: Trials, *, rank: bool
+    store: Store,
+    ids: Sequence[str],
+    metrics: Sequence[str],
+    spread: str,
+    trials: Trials,
+    *,
+    rank: bool,
+    are_trials: bool = False,
 ) -> dict[str, Any]:
     """Return the table that `fedsim table` makes of these runs. The first run's method is the baseline."""
     runs = RunSet(store, store.runs(ids))
@@ -200,7 +207,7 @@ def build_main_table(
     first = next(run for run in runs.runs if run.row.run == ids[0])
     percent = any(is_shown_in_percent(runs, metric) for metric in metrics)
     options = TableOptions(metrics=metrics, spread=spread, percent=percent, rank=rank, baseline=first.name_method())
-    main = build_table(runs, replace(options, follows_study=True))
+    main = build_table(runs, replace(options, follows_study=True, are_trials=are_trials))
     view = tabulate(main)
     table = render_json(view) | {name: FORMATS[name](main) for name in ("latex", "markdown", "csv")}
     table |= {"column_keys": main.column_keys, "tuning": None}

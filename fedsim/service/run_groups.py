@@ -12,9 +12,9 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from math import isfinite, nan
+from math import isfinite, isnan, nan
 from typing import Any
 
 import numpy as np
@@ -25,20 +25,22 @@ from fedsim.analysis.results.grouped import Results, find_second_halves
 from fedsim.analysis.results.run_set import (
     METHOD,
     NO_VALUE,
+    UNRELIABLE,
     RecordedRun,
     RunSet,
     format_key_value,
     list_axes,
-    note_training_examples,
     shorten_key,
     sort_naturally,
 )
+from fedsim.analysis.results.troubles import Trouble, find_troubles
 from fedsim.analysis.results.update_error import ERROR_RATIO, count_probed_rounds
 from fedsim.analysis.results.variance import AVERAGED, is_estimate
 from fedsim.analysis.views.chart import HeatMap, Picture
-from fedsim.analysis.views.dashboard import Drawing, list_windows, name_group
-from fedsim.analysis.views.dashboard_run import read_late_variance
+from fedsim.analysis.views.dashboard import Drawing, list_trouble_notes, list_windows, name_curve, name_group
+from fedsim.analysis.views.dashboard_run import LOST, read_late_variance
 from fedsim.analysis.views.run import chart_participation
+from fedsim.core import ScenarioError
 from fedsim.metrics.declarations import select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric
@@ -140,6 +142,10 @@ class RunList:
         for key, sign, text in conditions:
             if sign in _COMPARISONS:
                 limit = _to_number(text)
+                if isnan(limit):
+                    raise ScenarioError(
+                        f"{key}{sign}{text}: {text!r} is not a number; give one, or filter with = or !="
+                    )
                 runs = [run for run in runs if _COMPARISONS[sign](_to_number(self._get_value(run, key)), limit)]
             else:
                 listed = {format_setting(value).casefold() for *same, value in conditions if same == [key, sign]}
@@ -246,7 +252,10 @@ class RunList:
     def _define(self, metric: str) -> Metric:
         declaration = self._variance if metric == SAMPLING_VARIANCE else self._metric_sources.define(metric)
         # A doubt may concern a single seed.
-        return self._listed_runs.mark_if_unreliable(metric, declaration)
+        marked = self._listed_runs.mark_if_unreliable(metric, declaration)
+        if marked.display_name.endswith(UNRELIABLE) and not self._listed_runs.list_shared_marks(metric):
+            return replace(marked, title=marked.display_name.removesuffix(UNRELIABLE))
+        return marked
 
     def _choose_columns(self, table_metrics: Sequence[str]) -> list[str]:
         shown = [METHOD, *list_axes(self._sample.runs)]
@@ -264,10 +273,19 @@ class RunList:
         if {SAMPLING_VARIANCE, "update_variance"} <= {*metrics}:
             metrics[metrics.index("update_variance")] = SAMPLING_VARIANCE
         metrics = metrics[:MAX_METRIC_COLUMNS]
+        # The newest run orders the metrics, but must not take the variance from a study beside it.
+        if SAMPLING_VARIANCE in table_metrics and SAMPLING_VARIANCE not in metrics and self._is_variance_older:
+            metrics.append(SAMPLING_VARIANCE)
         if SAMPLING_VARIANCE in metrics and "objective_tv" in table_metrics:
             metrics.append("objective_tv")
         metrics += self._listed_runs.list_update_error()
         return [*keys, *(METRIC_PREFIX + name for name in (*metrics, *headlines))]
+
+    @property
+    def _is_variance_older(self) -> bool:
+        """Whether the newest row lacks the variance, and another has it."""
+        newest, *others = ("mean" in run.get_summary_section(SAMPLING_VARIANCE) for run in self._sample.runs)
+        return not newest and any(others)
 
     def _list_settings(self) -> list[dict[str, Any]]:
         """Return every key with some of its values, before `where` applies. Keys whose values differ come first."""
@@ -284,8 +302,38 @@ class RunList:
         keys = dict.fromkeys([*special, *sorted(values, key=lambda key: (len(values[key]) == 1, key))])
         return [{"key": key, "values": sorted(values[key], key=sort_naturally)[:MAX_SUGGESTIONS]} for key in keys]
 
+    @cached_property
+    def _troubles(self) -> dict[str, Trouble]:
+        return find_troubles(self._store, (run for runs in self._page for run in runs), self._stored)
+
+    def _list_remarks(self) -> list[str]:
+        """Return the reason for each mark on the page, after the rows or seeds that have it."""
+        subjects: dict[str, dict[str, None]] = {}
+        metrics = [column.removeprefix(METRIC_PREFIX) for column in self._columns if column.startswith(METRIC_PREFIX)]
+        for runs, name in zip(self._page, self._name_rows(self._page), strict=True):
+            for run in sorted(runs, key=lambda run: run.seed):
+                if trouble := self._troubles.get(run.row.run):
+                    subjects.setdefault(trouble.reason, {})[f"{name}, seed {run.seed}"] = None
+                if run.row.status == "lost":
+                    subjects.setdefault(LOST, {})[f"{name}, seed {run.seed}"] = None
+                for metric in metrics:
+                    if reason := self._listed_runs.find_doubts(metric).get(run.row.run):
+                        subjects.setdefault(f"{get_display_name(metric)} is unreliable: {reason}", {})[name] = None
+        remarks = []
+        for reason, (first, *others) in subjects.items():
+            names = f"{first} and {len(others)} more" if len(others) > 2 else "; ".join([first, *others])
+            remarks.append(f"{names}: {reason}.")
+        return remarks
+
+    def list_gone(self, ids: Iterable[str]) -> list[str]:
+        """Return those of the ids that belong to no stored run."""
+        known = {run.row.run for run in self._stored}
+        return [run for run in ids if run not in known]
+
     def _describe_run(self, run: RecordedRun, scores: Mapping[str, Scores]) -> dict[str, Any]:
         about = {"id": run.row.run, "seed": str(run.seed), "status": run.row.status}
+        if trouble := self._troubles.get(run.row.run):
+            about["trouble"] = trouble.word
         own = {column: texts[run] for column, texts in scores.items() if run in texts}
         return about | {"scores": own, "tags": self._tags.get(run.row.run, {})}
 
@@ -293,7 +341,7 @@ class RunList:
         first, *others = (self._tags.get(run.row.run, {}) for run in runs)
         names = list(dict.fromkeys(run.row.name for run in runs))
         return {
-            "label": self._name_row(runs),
+            "label": self._name_row(runs, [key for key in self._columns if not key.startswith(METRIC_PREFIX)]),
             "name": names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more",
             "title": f"{runs[0].title} and {len(names) - 1} more" if len(names) > 1 else runs[0].title,
             "runs": [self._describe_run(run, scores) for run in sorted(runs, key=lambda run: run.seed)],
@@ -305,8 +353,18 @@ class RunList:
             "tags": {tag: note for tag, note in first.items() if all(tag in tags for tags in others)},
         }
 
-    def _name_row(self, runs: Runs) -> str:
+    def _name_rows(self, rows: Sequence[Runs]) -> list[str]:
+        """Name rows by their methods, and by the columns in which the rows of one method differ."""
         keys = [key for key in self._columns if not key.startswith(METRIC_PREFIX)]
+        if METHOD in keys:
+            methods = _split((run for runs in rows for run in runs), lambda run: self._get_value(run, METHOD))
+            differing = {
+                key for key in keys for runs in methods if len({self._get_value(run, key) for run in runs}) > 1
+            }
+            keys = [key for key in keys if key == METHOD or key in differing]
+        return [self._name_row(runs, keys) for runs in rows]
+
+    def _name_row(self, runs: Runs, keys: Sequence[str]) -> str:
         values = {key: {self._get_value(run, key) for run in runs} for key in keys}
         shared = [format_key_value(key, *own) for key, own in values.items() if len(own) == 1 and NO_VALUE not in own]
         return ", ".join(shared) or runs[0].row.name
@@ -341,8 +399,8 @@ class RunList:
         """Return the charts of the page's rows that have a run in `pick`, or else of its first rows."""
         picked = [runs for runs in self._page if any(run.row.run in pick for run in runs)]
         rows: dict[str, Runs] = {}
-        for number, runs in enumerate(picked or self._page[:DEFAULT_CURVES], 1):
-            name = self._name_row(runs)
+        chosen = picked or self._page[:DEFAULT_CURVES]
+        for number, (runs, name) in enumerate(zip(chosen, self._name_rows(chosen), strict=True), 1):
             rows[f"{name} #{number}" if name in rows else name] = sorted(runs, key=lambda run: run.seed)
         notes = []
         if picked:
@@ -354,23 +412,28 @@ class RunList:
         rows = {name: runs[:MAX_COMPARED_RUNS] for name, runs in rows.items()}
         titles = {run: f"{name}, seed {run.seed}" for name, runs in rows.items() for run in runs}
         drawn = RunSet.from_runs(self._store, titles)
+        notes += list_trouble_notes(self._troubles, titles)
         by_run = choose_run_styles(RunSet.from_runs(self._store, (runs[0] for runs in rows.values())))
         styles = {name: by_run[runs[0].row.run] for name, runs in rows.items()}
         known = [*self._table_metrics, *self._metric_sources.metrics, "test_loss"]
         shown = [next(filter(known.__contains__, names), known[0]) for names in ([y], [variance, *_VARIANCES])]
         charts: list[Picture] = []
         for metric in shown:
-            curves = {name: drawing.average(drawn, self._list_averaged(runs), metric) for name, runs in rows.items()}
-            charts.append(drawing.chart(drawn, metric, curves, styles, *notes))
+            entries = {name_curve(drawn, metric, name, runs): name for name, runs in rows.items()}
+            curves = {
+                entry: drawing.average(drawn, self._list_averaged(rows[name]), metric)
+                for entry, name in entries.items()
+            }
+            own = {entry: styles[name] for entry, name in entries.items()}
+            charts.append(drawing.chart(drawn, metric, curves, own, *notes))
+        rendered = [render_chart(chart, drawing.points) for chart in charts]
         if titles:
             run = min(titles, key=lambda run: run.row.run != clients)
             shown.append(run.row.run)
-            charts += chart_participation(self._store, {"": run.row}) or [HeatMap("", np.zeros((0, 0)), [], [])]
+            (heat,) = chart_participation(self._store, {"": run.row}) or [HeatMap("", np.zeros((0, 0)), [], [])]
+            rendered.append(render_chart(heat, drawing.points) | {"subject": titles[run]})
         content = {"shown": shown, "styles": by_run, "runs": [(run.row.run, title) for run, title in titles.items()]}
-        return content | {
-            "windows": list_windows(drawn),
-            "charts": [render_chart(chart, drawing.points) for chart in charts],
-        }
+        return content | {"windows": list_windows(drawn), "charts": rendered}
 
     def to_json(self) -> dict[str, Any]:
         """Return a page of rows, and the settings and metrics that a view can choose from."""
@@ -389,10 +452,12 @@ class RunList:
                 cells, scores[column] = self._summarize(page, metric)
             elif metric != column:
                 declaration = self._define(metric)
-                title = get_display_name(metric, declaration)
-                title += note_training_examples(metric, self._sample.runs)
+                title = self._listed_runs.mark_title(metric, get_display_name(metric, declaration))
                 titles.append(f"{title}, second half" if is_estimate(declaration) else title)
                 cells, scores[column] = self._summarize(page, metric)
+                for cell, runs in zip(cells, page, strict=True):
+                    if marks := self._listed_runs.list_own_marks(metric, self._list_averaged(runs)):
+                        cell["marks"] = marks
             else:
                 is_unique = [*map(shorten_key, columns)].count(shorten_key(column)) == 1 and not column.endswith(
                     (".name", ".kind")
@@ -411,6 +476,7 @@ class RunList:
             "num_rows": len(self._rows),
             "columns": [{"key": key, "title": title} for key, title in zip(columns, titles, strict=True)],
             "rows": rows,
+            "remarks": self._list_remarks(),
             "settings": self._list_settings(),
             "metrics": [
                 {"name": name, "title": get_display_name(name, metric), "better": metric.better}

@@ -15,8 +15,9 @@ from typing import Any
 from fedsim.analysis.comparison_files import TABLE_CSV_FILE
 from fedsim.analysis.results.decisions import INTERVALS, Paired
 from fedsim.analysis.results.digits import choose_digits
-from fedsim.analysis.results.facts import rank_notes
+from fedsim.analysis.results.facts import Settings, rank_notes
 from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.methods import add_setting
 from fedsim.analysis.results.references import describe_gaps
 from fedsim.analysis.results.run_set import RecordedRun, RunSet, format_key_value
 from fedsim.analysis.results.study_plan import PlanEntry, read_plan, read_stored_plan
@@ -60,11 +61,30 @@ def _is_over(study: str, runs: Sequence[RecordedRun]) -> bool:
     return time.time() - latest > IDLE_S
 
 
-def _name_missing(store: Store, runs: Sequence[RecordedRun], plan_hash: str | None) -> list[str]:
+def _describe_missing(
+    store: Store, runs: Sequence[RecordedRun], plan_hash: str | None, settings: Settings
+) -> list[str]:
+    """Return notes on the methods that have no run left, and on the missing seeds of the others."""
     plan = read_stored_plan(store, plan_hash) if plan_hash else read_plan(Path(_get_study(runs[0])))
     present = {os.path.basename(run.row.folder) for run in runs}
-    missing = (entry for folder, entry in plan.items() if entry.is_current and folder not in present)
-    return [", ".join(filter(None, (entry.name, _name_setting(entry), f"seed {entry.seed}"))) for entry in missing]
+    gone: dict[str, None] = {}
+    seeds = []
+    for entry in (entry for folder, entry in plan.items() if entry.is_current and folder not in present):
+        name = add_setting(entry.name, _name_setting(entry))
+        results = settings.get(_name_setting(entry))
+        if results is not None and entry.name in results.groups:
+            seeds.append(f"{name}, seed {entry.seed}")
+        elif results is not None and entry.is_baseline:
+            gone[f"All runs of the baseline {name} are gone, so {next(iter(results.groups))} takes its place."] = None
+        else:
+            gone[f"All runs of {name} are gone."] = None
+    notes = [*gone][:MAX_MISSING]
+    if len(gone) > MAX_MISSING:
+        notes.append(f"So are those of {len(gone) - MAX_MISSING} more.")
+    if seeds:
+        more = f"; and {len(seeds) - MAX_MISSING} more" if len(seeds) > MAX_MISSING else ""
+        notes.append(f"Missing from this verdict: {'; '.join(seeds[:MAX_MISSING])}{more}.")
+    return notes
 
 
 def _name_setting(entry: PlanEntry) -> str:
@@ -111,10 +131,7 @@ def _describe_study(store: Store, runs: Sequence[RecordedRun], plan_hash: str | 
         period = build_final_values_caption(design.last, averaged)
     basis = f"By {declaration.display_name} ({period}), with {INTERVALS} of the differences"
     basis += ", in percentage points." if percent else "."
-    notes = rank_notes(settings, metric)[0][:NOTE_LINES]
-    if missing := _name_missing(store, runs, plan_hash):
-        more = f"; and {len(missing) - MAX_MISSING} more" if len(missing) > MAX_MISSING else ""
-        notes.insert(0, f"Missing from this verdict: {'; '.join(missing[:MAX_MISSING])}{more}.")
+    notes = [*_describe_missing(store, runs, plan_hash, settings), *rank_notes(settings, metric)[0][:NOTE_LINES]]
     return study | {"metric": metric, "basis": basis, "settings": verdicts, "notes": notes}
 
 
@@ -138,5 +155,7 @@ def _group_by_setting(runs: RunSet, planned: Planned, last: int) -> dict[str, Re
     settings = {}
     for setting, named in groups.items():
         baseline = next(filter(baselines.__contains__, named), None)
-        settings[setting] = replace(Results.from_names(runs, named, last), baseline=baseline, any_data=False)
+        settings[setting] = replace(
+            Results.from_names(runs, named, last), baseline=baseline, any_data=False, in_percent=True
+        )
     return settings

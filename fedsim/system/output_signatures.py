@@ -68,7 +68,10 @@ _BY_SUFFIX: dict[str, Test] = {
     ".png": _is_png,
     ".pdf": _is_pdf,
     ".svg": _is_svg,
-    ".html": _has(r'<link rel="icon" href="data:,">', r'<div id="tooltip" role="status" hidden></div>'),
+    ".html": _has(
+        r'<link rel="icon" href="data:,">',
+        r'<div id="tooltip" role="status" hidden></div>|"generator" content="fedsim"',
+    ),
     ".tex": _has(r"^% Needs \\usepackage\{booktabs\} in the preamble\.$|\\results\\endgroup"),
     ".md": _has(r"^\|( ---:? \|)+$", r"\|\n\n.*\bseeds?\b|: mean ± .* over \d+ seeds?\b"),
 }

@@ -58,6 +58,7 @@ def toy(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
     with pytest.MonkeyPatch.context() as patch:  # Only the figures of `noisy` are checked, and drawing is slow.
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
         patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_inline_svg", lambda *_: "")
         return fedsim.compare(TOY, ["fedavg", "mifa"], seeds=2, out=tmp_path_factory.mktemp("toy") / "all")
 
 

@@ -451,8 +451,8 @@ def test_charts_download_as_csv_and_png(page: Page, site: str) -> None:
     with page.expect_download() as table:
         panel.get_by_role("button", name="CSV").click()
     text = table.value.path().read_text()
-    assert text.startswith("metric,round,value\n")
-    assert len(re.findall("^train_loss,", text, re.MULTILINE)) == 120
+    assert text.startswith("method,curve,round,train loss")
+    assert len(re.findall('^"FedAvg, seed 1",train loss,', text, re.MULTILINE)) == 120
     with page.expect_download() as picture:
         panel.get_by_role("button", name="PNG").click()
     assert picture.value.path().read_bytes().startswith(b"\x89PNG")

@@ -187,8 +187,8 @@ def test_exports_say_what_they_hold(study, site, page, shoot):
     with page.expect_download() as download:
         chart.get_by_role("button", name="CSV").click()
     header, *rows = csv.reader(Path(download.value.path()).read_text("utf-8").splitlines())
-    assert header[:4] == ["group", "run", "seed", "round"]
-    (name,) = header[4:]
+    assert header[:2] == ["method", "round"]
+    name = header[2]
     assert "server rate²" in name
     assert "10-round mean" in name
     assert {row[0] for row in rows} == {method.name for method in study._results.methods.values()}

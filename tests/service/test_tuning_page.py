@@ -124,6 +124,11 @@ def test_seven_methods_with_a_thousand_trials(client, store, tmp_path, address, 
     expect(page.locator(".map a.running").first).to_have_attribute("href", "#/runs/now")
     expect(page.locator(".map h3").first).to_have_text(f"{SCRIPT} 0")
     shoot("thousand-trials")
+    hints = page.locator(".map .scroll-hint:visible")
+    for width, count in ((1280, 0), (390, 7)):
+        page.set_viewport_size({"width": width, "height": 844})
+        expect(hints).to_have_count(count)
+    shoot("thousand-trials")
 
 
 @pytest.mark.browser

@@ -61,6 +61,7 @@ def searched(tmp_path_factory):
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
         patch.setattr("fedsim.analysis.comparison_files.draw_tuning", lambda *_: b"")
         patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_inline_svg", lambda *_: "")
         return fedsim.compare(write_study(folder), seeds=1, parallel=1, out=folder / "out")
 
 

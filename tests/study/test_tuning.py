@@ -42,6 +42,7 @@ def tuned(tmp_path_factory: pytest.TempPathFactory) -> Comparison:
     with pytest.MonkeyPatch.context() as patch:  # Drawing the figures would take longer than the runs.
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
         patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_inline_svg", lambda *_: "")
         return fedsim.compare(DIGITS, entries, seeds=2, tune=tune, tune_seeds=2, out=out)
 
 

@@ -77,6 +77,7 @@ def study(tmp_path_factory):
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
         patch.setattr("fedsim.analysis.comparison_files.draw_tuning", lambda *_: b"")
         patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_inline_svg", lambda *_: "")
         return fedsim.compare(build_scenario(folder, ENTRIES, BUDGET), parallel=1, out=folder / "runs/study")
 
 

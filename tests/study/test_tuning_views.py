@@ -39,6 +39,7 @@ def compare(folder, *options):
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as printed:
         patch.setattr("fedsim.analysis.comparison_files.render_panels_png", lambda *_: b"")
         patch.setattr("fedsim.analysis.render.figures.render_vector_figure", lambda *_: b"")
+        patch.setattr("fedsim.analysis.render.figures.render_inline_svg", lambda *_: "")
         assert main(["compare", str(folder / "s.yaml"), "--seeds=1", "--parallel=1", f"--out={out}", *options]) == 0
     files = {name: (out / name).read_text() for name in VIEWS[1:4] if (out / name).exists()}
     return {"terminal": printed.getvalue(), **files, **{name: fedsim.table(out, format=name) for name in VIEWS[4:]}}

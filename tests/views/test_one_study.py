@@ -90,7 +90,7 @@ def test_every_view_has_the_same_names_colors_and_means(study, tab):  # noqa: F8
     answer = page.locator("section").first
     assert page.locator(".legend button").all_inner_texts() == answer.locator("tbody th").all_inner_texts() == NAMES
     assert [text[:5] for text in answer.locator("th + td").all_inner_texts()] == [f"{mean:.3f}" for mean in means]
-    assert read_strokes(page.locator(".plot").first.locator("polyline")) == colors
+    assert read_strokes(page.locator(".plot").first.locator("[class^=s] > path[style*='fill: none']")) == colors
     assert all(spread in page.inner_text("main") for spread in ("simultaneous 95 %", "band: range"))
 
     with Store(out.parent / "fedsim.db") as store, listening(store) as address:

@@ -95,17 +95,17 @@ def share_axes(drawn: Sequence[tuple[Axes, Picture]]) -> None:
 def _draw_curves(axes: Axes, panel: MetricSubplot, styles: Mapping[str, int], scale: float) -> None:
     """Draw mean curves and their confidence bands on matplotlib axes. `scale` multiplies line and marker sizes."""
     log_floor = panel.log_y_axis_lower_limit
-    for label, curve in panel.curves.items():
+    for label, curve in panel.shown.items():
         style = get_line_style(styles.get(label, 0))
         # Zero cannot be shown on a log axis.
         mean = np.where(curve.mean > 0, curve.mean, np.nan) if log_floor else curve.mean
         if np.isfinite(curve.high).any():
             low = np.maximum(curve.low, log_floor) if log_floor else curve.low
-            axes.fill_between(curve.rounds, low, curve.high, color=style["color"], alpha=0.16, lw=0)
+            axes.fill_between(curve.rounds, low, curve.high, color=style["color"], alpha=0.16, lw=0, label=label)
             if len(curve.rounds) == 1:  # A band around one point has no area.
-                axes.vlines(curve.rounds, low, curve.high, color=style["color"], lw=scale)
+                axes.vlines(curve.rounds, low, curve.high, color=style["color"], lw=scale, label=label)
         marker = "o" if len(curve.rounds) <= 3 or panel.x.ticks else ""  # A short curve is hard to see without.
-        axes.plot(curve.rounds, mean, lw=1.7 * scale, marker=marker, ms=4 * scale, **style)
+        axes.plot(curve.rounds, mean, lw=1.7 * scale, marker=marker, ms=4 * scale, label=label, **style)
     if panel.target is not None:
         axes.axhline(panel.target, color=AXIS_COLOR, lw=1, ls=":")
         ground = {"facecolor": "white", "alpha": 0.8, "lw": 0, "pad": 0.5}  # Curves may cross the label.

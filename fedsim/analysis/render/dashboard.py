@@ -19,12 +19,14 @@ from fedsim.analysis.views.chart import (
     MetricSubplot,
     Picture,
     Plot,
+    collect_legend,
     collect_styles,
     describe_panel_bands,
 )
 from fedsim.analysis.views.table import Table
 
 _AMOUNTS = ("s", "clients", "bytes", "messages", "steps", "round")
+_HEAT_CAPTION = "the share of the rounds in which each client took part"
 _OTHER_SHARES = ("objective_tv", "spectral_gap")
 
 
@@ -43,7 +45,7 @@ def render_json(table: Table) -> dict[str, Any]:
 
 
 def render_chart(chart: Picture | Bars, points: int) -> dict[str, Any]:
-    """Return a chart with at most `points` points per curve."""
+    """Return a chart with at most `points` points per curve. Its values times `scale` are in the unit of `y`."""
     content: dict[str, Any]
     match chart:
         case MetricSubplot():
@@ -58,7 +60,7 @@ def render_chart(chart: Picture | Bars, points: int) -> dict[str, Any]:
                 "clients": chart.clients,
                 "values": chart.values.tolist(),
             }
-            content |= {"most": min(1.0, chart.values.max(initial=0) or 1.0), "caption": "which clients took part when"}
+            content |= {"most": min(1.0, chart.values.max(initial=0) or 1.0), "caption": _HEAT_CAPTION}
         case Diagram():
             low, high = sorted(chart.scale.limits or (0, 0))
             content = {"kind": "graph", "lines": chart.lines, "nodes": chart.nodes}
@@ -75,7 +77,9 @@ def render_scatter(plot: Plot) -> dict[str, Any]:
     """Return a plot of named points."""
     series = [asdict(mark) for mark in plot.marks if isinstance(mark, Line)]
     axes = {"x": plot.x.label, "y": plot.y.label, "log": plot.y.is_log, "log_x": plot.x.is_log}
-    return {"kind": "scatter", "title": plot.title, "caption": "median over seeds", "series": series} | axes
+    content = {"kind": "scatter", "title": plot.title, "caption": "median over seeds", "series": series}
+    legend = [{"name": one["label"], "style": one["style"], "has_marker": bool(one["marker"])} for one in series]
+    return content | axes | {"legend": [entry for entry in legend if entry["name"]]}
 
 
 def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
@@ -84,13 +88,16 @@ def _render_lines(chart: MetricSubplot, points: int) -> dict[str, Any]:
     for name, curve in chart.curves.items():
         kept = select_downsampled_indices(curve.mean, points)
         arrays = {"x": curve.rounds, "mean": curve.mean, "low": curve.low, "high": curve.high}
-        curves.append({"name": name, "style": styles[name]} | {key: to_json_list(a[kept]) for key, a in arrays.items()})
+        about = {"name": name, "group": chart.groups.get(name, name), "style": styles[name]}
+        curves.append(about | {key: to_json_list(a[kept]) for key, a in arrays.items()})
     content: dict[str, Any] = {
         "kind": "lines",
         "caption": describe_panel_bands([chart]),
         "curves": curves,
         "x": chart.x_label,
-        "y": f"{chart.title} ({chart.unit})" if chart.unit else chart.title,
+        "y": chart.y.label or chart.y_label,
+        "scale": chart.scale,
+        "legend": [{"name": name, "style": style} for name, style in collect_legend([chart]).items()],
         "metric": chart.metric,
         "averaged": chart.averaged,
     }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -32,6 +32,13 @@ def render_vector_figure(
     from fedsim.analysis.render.layout import PAPER_STYLE, draw_paper_figure, save_figure
 
     return save_figure(draw_paper_figure(panels, width, heading), kind, title, PAPER_STYLE)
+
+
+def render_inline_svg(panel: Chart, styles: Mapping[str, int]) -> str:
+    """Return `draw_inline_svg`, a chart for an HTML page."""
+    from fedsim.analysis.render.inline_svg import draw_inline_svg
+
+    return draw_inline_svg(panel, styles)
 
 
 def write_figure(path: Path, content: bytes, panels: Sequence[Chart], *, is_named_by_user: bool = False) -> Path:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from importlib.resources import files
 
-from fedsim.analysis.render.html_charts import format_style, render_forest_plot, render_line_chart_html
-from fedsim.analysis.render.palette import build_style_sheet
+from fedsim.analysis.render import figures
+from fedsim.analysis.render.palette import build_style_sheet, split_style
 from fedsim.analysis.views.cells import TableContent
-from fedsim.analysis.views.chart import Chart, MetricSubplot, collect_styles, describe_panel_bands
+from fedsim.analysis.views.chart import Chart, MetricSubplot, collect_legend, collect_styles, describe_panel_bands
 from fedsim.system.terminal import escape_control_characters
 
 
@@ -76,8 +76,19 @@ def _scroll(html: str, title: str) -> str:
     return f'<div class="wide" style="overflow-x:auto" {region}>{html}</div>'
 
 
+def _format_style(style: int) -> str:
+    return 'style="--c:var(--c{});--dash:var(--d{})"'.format(*split_style(style))
+
+
+def _render_chart(panel: Chart, styles: Mapping[str, int]) -> str:
+    title = escape(escape_control_characters(panel.title))
+    svg = figures.render_inline_svg(panel, styles)
+    picture = f'<div class="plot" role="img" aria-label="Chart: {title}">{svg}</div>'
+    return f'<figure class="card chart"><figcaption>{title}</figcaption>{picture}</figure>'
+
+
 def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSection] = ()) -> str:
-    """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing.
+    """Return a self-contained HTML page for light and dark mode, small screens and printing. Its legend hides curves.
 
     Parameters
     ----------
@@ -94,18 +105,17 @@ def page(title: str, panels: Sequence[Chart], sections: Sequence[HtmlReportSecti
     >>> "<h1>Results</h1>" in page("Results", [])
     True
     """
-    labels = collect_styles(panels)
+    labels = collect_legend(panels)
+    styles = collect_styles(panels)
     caption = describe_panel_bands(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
-        f'<li><button type="button" aria-pressed="true" data-curve="{k}" {format_style(k)}>{sample}'
+        f'<li><button type="button" aria-pressed="true" data-curve="{k}" {_format_style(k)}>{sample}'
         f"{escape(label)}</button></li>"
         for label, k in labels.items()
     )
     charts = "".join(
-        render_line_chart_html(panel, labels) if isinstance(panel, MetricSubplot) else render_forest_plot(panel, labels)
-        for panel in panels
-        if not isinstance(panel, MetricSubplot) or panel.curves
+        _render_chart(panel, styles) for panel in panels if not isinstance(panel, MetricSubplot) or panel.curves
     )
     links = "".join(
         f'<li><a href="#{section.anchor}">{_mark_up(re.split(" [(]|;", section.title)[0])}</a></li>'
@@ -132,6 +142,7 @@ _PAGE = """<!doctype html>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width, initial-scale=1">
 <meta name="color-scheme" content="light dark">
+<meta name="generator" content="fedsim">
 <title>{title}</title>
 <link rel="icon" href="data:,">
 <style>
@@ -149,7 +160,6 @@ _PAGE = """<!doctype html>
 {charts}
 {sections}
 </main>
-<div id="tooltip" role="status" hidden></div>
 </body>
 </html>
 """

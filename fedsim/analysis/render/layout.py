@@ -27,6 +27,7 @@ from fedsim.analysis.views.chart import (
     MetricSubplot,
     Picture,
     Plot,
+    collect_legend,
     collect_styles,
     describe_panel_bands,
     format_caption,
@@ -176,13 +177,14 @@ def _draw_grid(
 ) -> Figure:
     """Draw a heading, one legend, the charts and a caption. `zoom` enlarges a paper's text and lines."""
     styles = collect_styles(panels)
+    entries = collect_legend(panels)
     rows = max(1, ceil(len(panels) / columns))
-    labels = shorten_names([*map(spell, styles)], int(width / zoom / SMALL_CHARACTER_WIDTH) - 12)
+    labels = shorten_names([*map(spell, entries)], int(width / zoom / SMALL_CHARACTER_WIDTH) - 12)
     legend_columns = _count_legend_columns(labels, width / zoom)
     heading = fill(spell(escape_control_characters(heading or "")), int(width / zoom / CHARACTER_WIDTH))
     above = 0.2 * zoom * len(heading.splitlines())
     below = 0.12 * zoom * len(caption.splitlines())
-    legend = zoom * (0.12 * ceil(len(styles) / legend_columns) + 0.06) if styles else 0.0
+    legend = zoom * (0.12 * ceil(len(entries) / legend_columns) + 0.06) if styles else 0.0
     height = row_height * rows + legend + above + below
     figure = NotebookFigure((width, height), DPI)
     FigureCanvasAgg(figure)
@@ -193,7 +195,7 @@ def _draw_grid(
     if caption:
         figure.text(0.99, 0.02 / height, caption, ha="right", va="bottom", fontsize=6 * zoom, color="#6A6A6A")
     if styles:
-        lines = [Line2D([], [], lw=1.2 * zoom, **get_line_style(style)) for style in styles.values()]
+        lines = [Line2D([], [], lw=1.2 * zoom, **get_line_style(style)) for style in entries.values()]
         place = _LEGEND_GAPS | {"loc": "upper center", "bbox_to_anchor": (0.5, 1 - above / height)}
         figure.legend(lines, labels, ncols=legend_columns, fontsize=LEGEND_POINTS * zoom, handlelength=1.7, **place)
     grid = figure.add_gridspec(rows, columns)

@@ -12,13 +12,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from hashlib import sha256
 from itertools import product
-from math import inf, isfinite, nan
+from math import inf, isfinite
 
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.digits import choose_digits
-from fedsim.analysis.results.grouped import Results
+from fedsim.analysis.results.grouped import Results, find_ends
 from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.methods import COLLAPSED, Method, Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
@@ -104,15 +104,11 @@ def _empty_model(results: Results, label: str, metric: str) -> Iterator[str]:
 
 
 def read_ends(results: Results, label: str, metric: str) -> dict[int, Ends]:
-    """Return a method's values by seed. The best one averages as many evaluations as the final one."""
-    final = results.read_values(metric, label)
-    pick = np.max if results.runs.catalog.higher_is_better(metric) else np.min
-    ends = {}
-    for seed, (rounds, values) in results.read_curves(metric, label).items():
-        count = min(results.last, len(values))
-        best = pick(np.convolve(values, np.ones(count) / count, "valid"))
-        ends[seed] = Ends(values[0] if rounds[0] == 0 else nan, final[seed], float(best))
-    return ends
+    """Return a method's values by seed."""
+    how = results.runs.define(metric).over_rounds
+    is_higher = results.runs.catalog.higher_is_better(metric)
+    curves = results.read_curves(metric, label)
+    return {seed: find_ends(curve, how, results.last, is_higher=is_higher) for seed, curve in curves.items()}
 
 
 def _collapsed_seeds(results: Results, label: str, metric: str) -> Iterator[str]:

@@ -38,6 +38,7 @@ from fedsim.analysis.results.variance import (
 from fedsim.analysis.results.vectors import read_client_scores, read_folder_client_scores
 from fedsim.analysis.results.x_axis import BUDGET_METRICS
 from fedsim.metrics.client_scores import ClientScores
+from fedsim.metrics.collapse import Ends
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
@@ -62,6 +63,15 @@ def reduce_curve(curve: Series, how: Reduction, last: int = 1) -> float:
     trained = values[rounds > 0]
     count = {"final": last, "mean": len(trained), "cumulative": 1}[how]
     return float(trained[-count:].mean())
+
+
+def find_ends(curve: Series, how: Reduction, last: int, *, is_higher: bool) -> Ends:
+    """Return a run's first, final and best value. The best one averages as many evaluations as the final one."""
+    rounds, values = curve
+    count = min(last, len(values))
+    means = np.convolve(values, np.ones(count) / count, "valid")
+    best = means.max() if is_higher else means.min()
+    return Ends(values[0] if rounds[0] == 0 else nan, reduce_curve(curve, how, last), float(best))
 
 
 def find_last(runs: Iterable[RecordedRun]) -> int:

@@ -302,17 +302,21 @@ def note_training_examples(metric: str, runs: Iterable[RecordedRun]) -> str:
 
 
 def list_differing_keys(runs: Iterable[RecordedRun]) -> list[str]:
-    """Return the keys in which runs differ: axes of `across:`, keys that select a section or a mode, then others."""
+    """Return the keys in which runs differ: axes of `across:`, then keys that select a section, then others."""
     started = [run for run in runs if run.row.scenario or run.row.strategy]
     signatures = {run.signature for run in started}
     if len(signatures) < 2:
         return []
     pairs = frozenset.union(*signatures) - frozenset.intersection(*signatures)
     axes = [axis for axis in list_axes(started) if len({run.get_value(axis) for run in started}) > 1]
-    # A number often follows from a mode, as `data.gap` does from `data.split_by`.
+    # Within a section, a number often follows from a mode, as `data.gap` does from `data.split_by`.
     modes = {key for key, value in pairs if _MODE.fullmatch(value) and not key.endswith(".sha256")}
     keys = {key for key, _ in pairs} - {*axes}
-    return [*axes, *sorted(keys, key=lambda key: (key.rpartition(".")[2] not in TAG_KEYS, key not in modes, key))]
+
+    def rank(key: str) -> tuple[bool, str, bool, str]:
+        return key.rpartition(".")[2] not in TAG_KEYS, key.partition(".")[0], key not in modes, key
+
+    return [*axes, *sorted(keys, key=rank)]
 
 
 def list_axes(runs: Iterable[RecordedRun]) -> list[str]:
@@ -753,9 +757,9 @@ class RunSet:
         """Return the words that qualify a metric of some of the runs."""
         runs = list(runs)
         marks = []
-        if any(run.row.run in self.find_doubts(metric) for run in runs):
+        if (doubts := self.find_doubts(metric)) and any(run.row.run in doubts for run in runs):
             marks.append(UNRELIABLE.removeprefix(", "))
-        if any(note_training_examples(metric, [run]) for run in runs):
+        if note_training_examples(metric, runs):
             marks.append(ON_TRAINING.removeprefix(", "))
         return marks
 

@@ -40,7 +40,7 @@ class MetricSubplot:
     `target` is an optional metric value to reach, drawn as a horizontal line. `setting` names the runs that the
     subplot shows if other subplots show other runs. `styles` holds the curves' styles by label. Subplots of one
     metric and `dataset` share their y axis. `averaged` says which of a run's evaluations give a point. `notes`
-    end the caption.
+    end the caption. With `in_percent`, the `curves` are still fractions, and `shown` has them in percent.
     """
 
     title: str
@@ -60,6 +60,22 @@ class MetricSubplot:
     """The metric's name with its marks, if the title also names the setting."""
     catalog: MetricCatalog = field(default_factory=MetricCatalog, compare=False, repr=False)
     """The metrics as the plotted runs declare them."""
+    groups: Mapping[str, str] = field(default_factory=dict)
+    """The legend entry of each curve that shares one with others, as the seeds of a method do."""
+
+    @property
+    def scale(self) -> int:
+        """The factor from the `curves` to the `unit`."""
+        return 100 if self.in_percent else 1
+
+    @property
+    def shown(self) -> dict[str, ConfidenceBand]:
+        """The curves in the `unit`."""
+        scale = self.scale
+        return {
+            label: replace(curve, mean=scale * curve.mean, low=scale * curve.low, high=scale * curve.high)
+            for label, curve in self.curves.items()
+        }
 
     @property
     def x_label(self) -> str:
@@ -78,7 +94,7 @@ class MetricSubplot:
     @property
     def positive_y_range(self) -> tuple[float, float]:
         """The lowest and the highest positive y value of the plotted curves, or (0, 0) if no value is positive."""
-        means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.curves.values())])
+        means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.shown.values())])
         return (float(means.min()), float(means.max())) if len(means) else (0.0, 0.0)
 
     @property
@@ -263,11 +279,19 @@ def _group_equal(short: Sequence[str], names: Sequence[str]) -> list[list[int]]:
 
 
 def collect_styles(panels: Sequence[Picture]) -> dict[str, int]:
-    """Return the style of each legend entry. Labels without a style of their own get the first free ones."""
+    """Return the style of each curve. Labels without a style of their own get the first free ones."""
     given = {label: k for panel in panels if isinstance(panel, MetricSubplot) for label, k in panel.styles.items()}
     labels = dict.fromkeys(label for panel in panels if isinstance(panel, MetricSubplot) for label in panel.curves)
     free = (k for k in range(len(labels) + len(given)) if k not in given.values())
     return {label: given[label] if label in given else next(free) for label in labels}
+
+
+def collect_legend(panels: Sequence[Picture]) -> dict[str, int]:
+    """Return the style of each legend entry."""
+    groups = {
+        label: name for panel in panels if isinstance(panel, MetricSubplot) for label, name in panel.groups.items()
+    }
+    return {groups.get(label, label): style for label, style in collect_styles(panels).items()}
 
 
 def describe_panel_bands(panels: Sequence[Picture], width: int | None = None) -> str:

@@ -108,7 +108,8 @@ class MetricCurvesFigure:
                     by_x.setdefault((self._x_key and run.get_value(self._x_key)) or "", {}).setdefault(
                         label, []
                     ).append(run)
-            panels[place] = {x: Results.from_names(self.runs, runs, self.config.smooth) for x, runs in by_x.items()}
+            named = {x: Results.from_names(self.runs, runs, self.config.smooth) for x, runs in by_x.items()}
+            panels[place] = {x: replace(results, in_percent=self.config.percent) for x, results in named.items()}
         return panels
 
     @cached_property
@@ -177,7 +178,7 @@ class MetricCurvesFigure:
             )
         ]
         scaled = (fractions or self.metrics) if self.config.percent else ()
-        panels = [_to_percent(s) if metric in scaled else s for metric, subplots in by_metric.items() for s in subplots]
+        panels = [replace(s, in_percent=metric in scaled) for metric, subplots in by_metric.items() for s in subplots]
         if self._x_key is None:
             # All subplots have the same x axis, so they must agree on its scale.
             x = replace(self._x_options, is_log=all(map(needs_log_x_axis, panels)))
@@ -257,11 +258,3 @@ class MetricCurvesFigure:
             for seed, run in by_x[value].drawn.get(label, {}).items():
                 by_seed[seed][index] = measure.read(run).value
         return compute_band_at(np.array([*ticks]), by_seed.values(), self.band)
-
-
-def _to_percent(subplot: MetricSubplot) -> MetricSubplot:
-    curves = {
-        label: replace(curve, mean=100 * curve.mean, low=100 * curve.low, high=100 * curve.high)
-        for label, curve in subplot.curves.items()
-    }
-    return replace(subplot, curves=curves, in_percent=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 from importlib import import_module
@@ -13,7 +13,8 @@ import numpy as np
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.facts import explain_zero_gap
 from fedsim.analysis.results.outlines import LONG_RUN, POINTS, read_moving_average, read_outlines
-from fedsim.analysis.results.run_set import RecordedRun, RunSet, note_training_examples
+from fedsim.analysis.results.run_set import RecordedRun, RunSet
+from fedsim.analysis.results.troubles import Trouble
 from fedsim.analysis.results.variance import PROBED_VARIANCE, WINDOW, is_estimate
 from fedsim.analysis.results.x_axis import TIME_AXIS, UPDATES_AXIS, list_time_caveats, locate_rounds
 from fedsim.analysis.views.chart import AxisOptions, MetricSubplot, convert_time_axes
@@ -32,6 +33,7 @@ AXES = {
     "wall": ("training time (s)", ("round_s",)),
 }
 """The title of each x axis, and the metrics behind it."""
+MAX_TROUBLE_NOTES = 3
 _GROUP_NAMES = {"attendance": "participation", "sampling": "variance", "fairness": "clients", "lora": "LoRA"}
 _FIRST_GROUPS = ("learning", "custom", "variance")
 
@@ -54,6 +56,20 @@ def list_choices(titles: Mapping[str, str]) -> list[dict[str, str]]:
     """Return the metrics of a list by group, the most used groups first."""
     choices = [{"name": name, "title": title, "group": name_group(name)} for name, title in titles.items()]
     return sorted(choices, key=lambda one: ((*_FIRST_GROUPS, one["group"]).index(one["group"]), one["group"]))
+
+
+def name_curve(runs: RunSet, metric: str, name: str, seeds: Iterable[RecordedRun]) -> str:
+    """Return a legend entry with the marks that only some curves of its chart have."""
+    marks = runs.list_own_marks(metric, seeds)
+    return f"{name} ({', '.join(marks)})" if marks else name
+
+
+def list_trouble_notes(troubles: Mapping[str, Trouble], titles: Mapping[RecordedRun, str]) -> list[str]:
+    """Return a caption's notes on the troubles of the runs that have `titles`."""
+    notes = [f"{title}: {troubles[run.row.run].reason}" for run, title in titles.items() if run.row.run in troubles]
+    if len(notes) > MAX_TROUBLE_NOTES:
+        return [*notes[:MAX_TROUBLE_NOTES], f"training has also failed in {len(notes) - MAX_TROUBLE_NOTES} more"]
+    return notes
 
 
 def list_windows(runs: RunSet) -> list[int]:
@@ -128,8 +144,9 @@ class Drawing:
             notes = (*notes, *caveats)
         is_norm = _is_norm(metric, declaration)
         gap = [note for note in explain_zero_gap(metric, curves) if note not in "".join(notes)]
+        title = runs.mark_title(metric)
         chart = MetricSubplot(
-            runs.get_title(metric) + note_training_examples(metric, runs.runs),
+            title,
             curves,
             metric,
             x_axis=axis,
@@ -139,6 +156,7 @@ class Drawing:
             y=AxisOptions(is_log=is_norm and any((curve.mean > 0).any() for curve in curves.values())),
             averaged=f"{window:,}-round mean" if window > 1 else "",
             notes=(*notes, *gap),
+            quantity=title,
             catalog=runs.catalog,
         )
         return convert_time_axes([chart])[0]

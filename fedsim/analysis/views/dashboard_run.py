@@ -15,6 +15,7 @@ from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.outlines import read_means
 from fedsim.analysis.results.run_set import UNRELIABLE, RecordedRun, RunSet, note_training_examples
+from fedsim.analysis.results.troubles import Trouble
 from fedsim.analysis.results.update_error import describe_update_error
 from fedsim.analysis.results.variance import (
     FROM_PROBE,
@@ -35,6 +36,7 @@ from fedsim.analysis.views.table import Table
 from fedsim.metrics.catalog import MetricCatalog
 from fedsim.metrics.class_scores import list_never_predicted, name_classes
 from fedsim.metrics.doubts import get_probed_rule
+from fedsim.metrics.measured.time import VIRTUAL_S
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.sampling_summary import find_second_half
@@ -46,6 +48,7 @@ WITHOUT_CHART = re.compile(
     r"virtual_s|client_updates|node_accuracy_(q..|median)|(client|personal|last_seen)_.+_(sd|[pq]\d+|seen|absent)"
 )
 """These metrics are an axis or a band, or part of a chart about all clients."""
+LOST = "the run has stopped reporting, so it was killed or cannot reach the database"
 _STATISTIC = re.compile(r"_(min|max|worst_decile|never_seen|held_out)$")
 _HEADLINES = (
     "personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance",
@@ -102,9 +105,10 @@ def chart_quantity(runs: RunSet, key: str, names: Sequence[str], style: int, dra
         curves[labels[0]] = replace(curves[labels[0]], low=low, high=high)
         notes.append("band: 10th to 90th percentile")
     styles = {label: style + k for k, label in enumerate(curves)}
-    return replace(
-        drawing.chart(runs, names[0], curves, styles, *notes), title=title + note_training_examples(names[0], runs.runs)
-    )
+    title += note_training_examples(names[0], runs.runs)
+    chart = drawing.chart(runs, names[0], curves, styles, *notes)
+    # Its title names the unit that was chosen for the time.
+    return chart if key == VIRTUAL_S else replace(chart, title=title, quantity=title)
 
 
 def chart_details(store: Store, results: Results) -> Iterator[Picture | Bars]:
@@ -182,12 +186,19 @@ def read_late_variance(runs: RunSet, run: RecordedRun, half: tuple[int, int]) ->
     return nan if curve is None else average_between(scale_by_server_rate(run.row, curve), *half)
 
 
-def explain_ending(run: RecordedRun) -> list[str]:
+def explain_ending(run: RecordedRun, trouble: Trouble | None) -> list[str]:
     """Say why a run did not complete, and which classes its model never predicts, as the terminal does."""
     summary = run.row.summary if isinstance(run.row.summary, Mapping) else {}
     notes = []
     if reason := summary.get("reason"):
-        notes.append(f"{run.row.status.capitalize()}: {hide_passwords(str(reason))}")
+        text = hide_passwords(str(reason))
+        if not text.startswith(run.row.status):
+            text = f"{run.row.status}: {text}"
+        notes.append(text[0].upper() + text[1:])
+    if run.row.status == "lost":
+        notes.append(f"Lost: {LOST}.")
+    if trouble is not None:
+        notes.append(f"{trouble.word.capitalize()}: {trouble.reason}.")
     if missed := list_never_predicted(summary):
         notes.append(
             f"The model never predicts the {'class' if len(missed) == 1 else 'classes'} {name_classes(missed)}."

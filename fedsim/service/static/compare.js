@@ -6,6 +6,7 @@ import { selectedRuns } from "./list.js";
 import { chartGrid } from "./panels.js";
 import { renderTable, resultsTable } from "./results.js";
 import { targetCosts } from "./target.js";
+import { TRIAL_SCORES } from "./tuning.js";
 
 const BANDS = { auto: "automatic", ci: "95% confidence interval", sd: "± standard deviation", range: "range", none: "none" };
 
@@ -32,19 +33,32 @@ export function showCompare(main, params) {
   const bar = h("div", { className: "bar menus" }, metricMenu(() => ({ metrics, shown: view.metric }), change), field("X axis", axes), smooth.node, field("Band", band), field("Baseline", baseline), target.field, h("label", { className: "switch" }, averageSeeds, "Average over seeds"));
   const chips = h("ul", { className: "chips", "aria-label": "Runs compared" });
   const panels = h("div", { className: "panels compared" });
-  const draw = chartGrid(panels, "fedsim-compare", view, remember, (_, k) => ({ className: "tall", hasOutsideLegend: true, rows: () => listCurves(compared[k]) }));
+  const draw = chartGrid(panels, "fedsim-compare", view, remember, () => ({ className: "tall", hasOutsideLegend: true }));
   const differences = h("section", { className: "card table-card", "aria-label": "Differences" });
   const problem = h("div", {}, h("p", { className: "quiet" }, "Loading ..."));
   const results = resultsTable(view, remember);
-  const body = h("div", { hidden: true }, bar, target.node, chips, panels, results.node, differences);
+  const scoring = h("p", { className: "quiet", id: "scoring", hidden: true }, TRIAL_SCORES);
+  const body = h("div", { hidden: true }, scoring, bar, target.node, chips, panels, results.node, differences);
   main.replaceChildren(h("h1", { className: "unseen" }, "Compare runs"), problem, body);
-  const page = follow(read, show, (error) => problem.replaceChildren(errorNotice(error, page.load), h("p", {}, h("a", { href: "#/" }, "All runs"))));
+  const page = follow(read, show, fail);
   return page.close;
+
+  function fail(error) {
+    if (error.status === 404) body.hidden = true;
+    problem.replaceChildren(errorNotice(error, page.load), h("p", {}, h("a", { href: "#/" }, "All runs")));
+  }
 
   async function read() {
     const { content } = await fetchJson(`api/charts?${buildQuery(view)}`);
-    const replies = await Promise.all((content.shown.length ? content.shown : [""]).map((metric) => fetchJson(`api/compare?${buildQuery({ run: content.runs, metric, x: view.x, points: 600 })}`)));
+    const replies = await Promise.all((content.shown.length ? content.shown : [""]).map((metric) => fetchJson(`api/compare?${buildQuery({ run: content.runs, metric, x: view.x, points: 4 })}`)));
     return { ...content, compared: replies.map((reply) => reply.content) };
+  }
+
+  function remove(removed) {
+    const run = view.run.filter((id) => !removed.includes(id));
+    // An address without runs stands for those that are selected.
+    if (!run.length) selectedRuns.set([]);
+    location.hash = `#/compare?${buildQuery({ ...view, run })}`;
   }
 
   function show(content) {
@@ -62,8 +76,8 @@ export function showCompare(main, params) {
     baseline.parentElement.hidden = groups.length < 2;
     averageSeeds.parentElement.hidden = groups.every((group) => group.runs.length < 2);
     band.parentElement.hidden = averageSeeds.parentElement.hidden || !averageSeeds.checked;
-    const remove = (removed) => (location.hash = `#/compare?${buildQuery({ ...view, run: view.run.filter((id) => !removed.includes(id)) })}`);
-    chips.replaceChildren(...groups.map((group) => chip(group, remove)));
+    scoring.hidden = !content.are_trials;
+    chips.replaceChildren(...groups.map((group) => chip(group, content.troubles, remove)));
     draw(content.charts);
     target.load();
     results.load({ run: view.run, metric: view.metric });
@@ -72,19 +86,13 @@ export function showCompare(main, params) {
   }
 }
 
-// Each run's curve as rows of a table.
-function listCurves({ runs, groups, x, columns }) {
-  const titles = new Map(groups.map((group) => [group.label, group.title]));
-  const unlessRound = (cell) => (x === "round" ? [] : [cell]);
-  const rows = runs.flatMap((run) => run.round.map((round, k) => [titles.get(run.group), run.id, run.seed, round, ...unlessRound(run.x[k]), run.y[k]]));
-  return [["group", "run", "seed", "round", ...unlessRound(columns.x), columns.y], ...rows];
-}
-
 // A legend chip for one group: its line style, its number of runs, and a button to remove it.
-function chip(group, remove) {
+function chip(group, troubles, remove) {
   const mark = lineSample(group.style);
   const seeds = group.runs.length > 1 ? `${group.runs.length} runs` : `seed ${group.seeds[0]}`;
   const excluded = group.not_counted ? `, excluded: ${group.not_counted}` : "";
+  const words = group.runs.map((id) => troubles[id]).filter(Boolean);
+  const warnings = [...new Set(words)].map((word) => h("span", { className: "troubled" }, `, ${words.filter((one) => one === word).length} ${word}`));
   const drop = h("button", { type: "button", "aria-label": `Remove ${group.title}`, onclick: () => remove(group.runs) }, "×");
-  return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}`, title: group.label }, group.title), h("small", {}, seeds + excluded), drop);
+  return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}`, title: group.label }, group.title), h("small", {}, seeds + excluded, warnings), drop);
 }

@@ -8,8 +8,28 @@ export function h(tag, attributes = {}, ...children) {
   return node;
 }
 
+export const escapeLabel = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
+
+// Return the children for a text with numbers. A browser would break a line inside 1e-05.
+export const withNumbers = (text) => text.split(/([-+]?\b\d[\d.]*e[-+]\d+)/).map((part, k) => (k % 2 ? h("span", { className: "whole" }, part) : part)).filter(Boolean);
+
 // Return the children for a note in which backticks enclose code.
-export const withCode = (text) => text.split(/`([^`]+)`/).map((part, k) => (k % 2 ? h("code", {}, part) : part));
+export const withCode = (text) => text.split(/`([^`]+)`/).flatMap((part, k) => (k % 2 ? h("code", {}, part) : withNumbers(part)));
+
+// A line that is shown while a box hides some of its columns. Most browsers show no scroll bar at rest.
+export function scrollHint(box) {
+  const hint = h("p", { className: "quiet scroll-hint", hidden: true }, "Scroll sideways for more →");
+  const update = () => requestAnimationFrame(() => (hint.hidden = box.scrollWidth <= box.clientWidth + 1));
+  new ResizeObserver(update).observe(box);
+  new MutationObserver(update).observe(box, { childList: true });
+  return hint;
+}
+
+// Return the children for a table that may be wider than its card.
+export function scrollBox(label, table) {
+  const box = h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table);
+  return [box, scrollHint(box)];
+}
 
 export function svg(tag, attributes = {}, ...children) {
   const node = fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes);

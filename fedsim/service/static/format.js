@@ -37,15 +37,17 @@ const SHAPES = {
   lost: "M8 3.500v5M8 11.500v1",
 };
 
-// Show the status as text and an icon, so that it does not depend on color alone.
-export function statusBadge(status, updated) {
+// Show the status as text and an icon, so that it does not depend on color alone. `trouble` is a word such as "collapsed".
+export function statusBadge({ status, trouble }, count) {
+  const shape = trouble ? SHAPES.lost : (SHAPES[status] ?? SHAPES.lost);
   const box = { viewBox: "0 0 16 16", width: "16", height: "16", "aria-hidden": "true" };
   const mark =
     status === "running"
       ? svg("svg", box, svg("circle", { class: "halo", cx: "8", cy: "8", r: "7", fill: "currentColor", opacity: ".3" }), svg("circle", { cx: "8", cy: "8", r: "3.6", fill: "currentColor" }))
-      : svg("svg", box, svg("path", { d: SHAPES[status] ?? SHAPES.lost, fill: "none", stroke: "currentColor", "stroke-width": "2", "stroke-linecap": "round", "stroke-linejoin": "round" }));
-  const title = status === "lost" ? `No sign of life since ${formatDateTime(updated)}. The run was killed or cannot reach the store.` : null;
-  return h("span", { className: `state ${status}`, title }, mark, status);
+      : svg("svg", box, svg("path", { d: shape, fill: "none", stroke: "currentColor", "stroke-width": "2", "stroke-linecap": "round", "stroke-linejoin": "round" }));
+  // "Completed" would only soften the word.
+  const words = [trouble && status === "completed" ? "" : status, trouble].filter(Boolean).join(", ");
+  return h("span", { className: `state ${trouble ? "troubled" : status}` }, mark, count ? `${formatInteger(count)} ${words}` : words);
 }
 
 export function progressBar(round, rounds) {
@@ -55,4 +57,4 @@ export function progressBar(round, rounds) {
   return h("span", { className: "progress", role: "progressbar", "aria-valuemin": "0", "aria-valuemax": String(rounds), "aria-valuenow": String(round), "aria-label": "Completed rounds" }, bar);
 }
 
-export const tagChips = (tags) => Object.entries(tags).map(([tag, note]) => h("span", { className: "tag", title: note || null }, tag));
+export const tagChips = (tags) => Object.entries(tags).flatMap(([tag, note]) => [h("span", { className: "tag" }, tag), ...(note ? [h("span", { className: "quiet note" }, note)] : [])]);

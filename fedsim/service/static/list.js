@@ -1,5 +1,5 @@
 // The list of runs. Its whole view is in the address, so it can be reloaded and shared.
-import { announce, buildQuery, errorNotice, fetchJson, follow, h, openStorage, outages, redraw } from "./dom.js";
+import { announce, buildQuery, errorNotice, fetchJson, follow, h, openStorage, outages, redraw, scrollHint, withCode } from "./dom.js";
 import { formatInteger } from "./format.js";
 import { listCharts } from "./list_charts.js";
 import { listControls } from "./list_controls.js";
@@ -41,7 +41,7 @@ export function showList(main, params) {
   const charts = listCharts(view, change, (chosen) => {
     if (JSON.stringify(chosen) === JSON.stringify(styles)) return;
     styles = chosen;
-    if (!closed) show();
+    if (!closed && list) show();
   });
   const controls = listControls(view, change, charts.smooth);
   const compare = h("button", { type: "button", className: "primary", id: "compare-chosen", disabled: true, onclick: openComparison }, "Compare");
@@ -49,11 +49,12 @@ export function showList(main, params) {
   const all = h("button", { type: "button", id: "select-all", title: "Select all runs that match the filter", onclick: () => selectAll().catch(showError) }, "Select all");
   const summary = h("span", { className: "quiet", id: "counts", role: "status" });
   const container = h("div", { className: "card wide" }, h("p", { className: "quiet empty" }, "Loading ..."));
+  const remarks = h("ul", { className: "remarks", "aria-label": "Notes on the marked runs" });
   const pager = h("nav", { className: "bar pager", "aria-label": "Pages of runs" });
   const actions = h("div", { className: "bar" }, summary, h("span", { className: "spacer" }), all, clear, compare);
   const tuning = listTuning(view);
   const verdicts = listVerdicts();
-  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), tuning.maps, controls.node, verdicts.node, charts.node, tuning.links, actions, container, pager);
+  main.replaceChildren(h("h1", { className: "unseen" }, "Runs"), tuning.maps, controls.node, verdicts.node, charts.node, tuning.links, actions, container, scrollHint(container), remarks, pager);
 
   function change(changes) {
     if (closed) return;
@@ -70,9 +71,10 @@ export function showList(main, params) {
   async function load() {
     const request = ++latestRequest;
     try {
-      const { content } = await fetchJson(`api/groups?${buildRequest(view)}`);
+      const { content } = await fetchJson(`api/groups?${buildRequest(view)}&${buildQuery({ pick: view.pick.slice(0, 2 * MAX_COMPARED_RUNS) })}`);
       if (closed || request !== latestRequest) return;
       list = content;
+      if (list.gone.length) change({ pick: view.pick.filter((id) => !list.gone.includes(id)) });
       show();
       if (!view.trials) verdicts.load(buildRequest(view));
     } catch (error) {
@@ -84,7 +86,14 @@ export function showList(main, params) {
 
   function showError(error) {
     controls.update(list);
-    container.replaceChildren(errorNotice(error, load));
+    container.replaceChildren(errorNotice(error, error.status !== 400 && load));
+    remarks.replaceChildren();
+    if (error.status === 400) {
+      list = null;
+      controls.node.hidden = false;
+      for (const node of [charts.node, actions]) node.hidden = true;
+      pager.replaceChildren();
+    }
   }
 
   function show() {
@@ -94,8 +103,9 @@ export function showList(main, params) {
     // Whether an empty list has "no runs yet" depends on the trials.
     if (hasRuns() || hasAskedForTuning) redraw(container, list.rows.length ? listTable(list, view, { styles, expanded, change }) : empty(view, tuning.hasStudies()));
     controls.node.hidden = !hasRuns() && tuning.maps.hasChildNodes();
+    remarks.replaceChildren(...list.remarks.map((text) => h("li", {}, withCode(text))));
     redraw(pager, ...pages(list.num_rows, Number(view.offset), change));
-    const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation${view.trials ? "; test metrics are validation scores" : ""}`;
+    const counts = `${count(list.num_runs, "run")} in ${count(list.num_rows, "row")}; last values as mean ± standard deviation; –: not measured${view.trials ? "; test metrics are validation scores" : ""}`;
     if (summary.textContent !== counts) summary.textContent = counts;
     actions.hidden = !list.num_runs && !picked;
     compare.textContent = picked > MAX_COMPARED_RUNS ? `Select at most ${MAX_COMPARED_RUNS} runs` : picked ? `Compare ${count(picked, "run")}` : "Compare";

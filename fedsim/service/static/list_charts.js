@@ -1,4 +1,4 @@
-// The charts above the list: convergence, variance, and which clients took part when. The table is their legend.
+// The charts above the list: convergence, variance, and which clients took part when.
 import { metricChoices, smoothing } from "./controls.js";
 import { buildQuery, errorNotice, fetchJson, h, offer } from "./dom.js";
 import { chartGrid } from "./panels.js";
@@ -12,14 +12,14 @@ export function listCharts(view, change, onStyles) {
   const grid = h("div", { className: "panels overview" });
   const problem = h("div");
   const node = h("div", { hidden: true }, problem, grid);
-  const draw = chartGrid(grid, "fedsim", view, change, (value, k) => ({ title: SLOTS[k][1], control: selects[k], className: "", hasOutsideLegend: value.kind === "lines" }));
+  const draw = chartGrid(grid, "fedsim", view, change, (_, k) => ({ title: SLOTS[k][1], control: selects[k], className: "" }));
 
   // Draw the selected rows of the page that `query` gave, or else its first rows.
   async function update(list, query) {
     node.hidden = view.charts === "off" || !list.rows.length || !list.metrics.length;
     const pick = list.rows.filter((row) => row.runs.some((run) => view.pick.includes(run.id))).map((row) => row.runs[0].id);
     const path = `api/groups/charts?${query}&${buildQuery({ pick, y: view.y, variance: view.variance, clients: view.clients, smooth: view.smooth })}`;
-    const key = JSON.stringify([node.hidden, path, list.rows]);
+    const key = JSON.stringify([node.hidden, path, list.rows, list.remarks]);
     if (key === shownKey) return;
     shownKey = key;
     if (node.hidden) return queueMicrotask(() => onStyles({}));

@@ -1,10 +1,13 @@
 // The list's table: one line per group of runs, which opens to show its seeds.
 import { lineSample } from "./charts.js";
-import { h } from "./dom.js";
+import { h, withNumbers } from "./dom.js";
 import { formatAge, formatInteger, statusBadge, tagChips } from "./format.js";
 
 const isMetric = (key) => key.startsWith("metric:");
 const nameColumn = ({ title, percent }) => title + (percent ? " (%)" : "");
+// A dotted key may wrap between its words.
+const withBreaks = (text) => text.split(/(?<=[._])(?=[a-z])/).flatMap((part, k) => (k ? [h("wbr"), part] : part));
+const SHORT_VALUE = 24;
 
 export function listTable(list, view, { styles, expanded, change }) {
   const picked = new Set(view.pick);
@@ -17,7 +20,7 @@ export function listTable(list, view, { styles, expanded, change }) {
     const orders = better === "higher" ? [`-${key}`, key, ""] : [key, `-${key}`, ""];
     const next = orders[(orders.indexOf(view.sort) + 1) % orders.length];
     const direction = view.sort === key ? "ascending" : view.sort === `-${key}` ? "descending" : null;
-    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, nameColumn(column));
+    const button = h("button", { type: "button", "data-key": `sort ${key}`, title: `Sort by ${key}`, onclick: () => change({ sort: next }) }, withBreaks(nameColumn(column)));
     return h("th", { scope: "col", className: isMetric(key) ? "num" : "", "aria-sort": direction }, button);
   }
 
@@ -42,14 +45,14 @@ export function listTable(list, view, { styles, expanded, change }) {
       checkbox(ids, isSingle ? `${row.name}, seed ${row.runs[0].seed}` : row.label, `row ${first}`),
       h("td", { className: "sample" }, first in styles && lineSample(styles[first])),
       h("td", { className: "name" }, name, tagChips(row.tags), isOpen ? [] : tagChips(tagsOfSeeds(row))),
-      columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length, column) : settingCell(row.cells[k], column.key))),
+      columns.map((column, k) => (isMetric(column.key) ? metricCell(row.cells[k], ids.length, column) : settingCell(row.cells[k], column))),
       statusCell(row),
       h("td", { className: "quiet age" }, formatAge(row.updated)));
     const members = (isOpen ? row.runs : []).map((run) => h("tr", { "data-run": run.id, className: "member" },
       checkbox([run.id], `${row.name}, seed ${run.seed}`, `run ${run.id}`), h("td"),
       h("td", { className: "name", colspan: String(1 + leading) }, runLink(run.id, `seed ${run.seed}`), h("span", { className: "mono quiet" }, ` ${run.id}`), tagChips(run.tags)),
       columns.slice(leading).map((column) => (isMetric(column.key) ? scoreCell(run.scores[column.key], column) : h("td"))),
-      h("td", { colspan: "2" }, statusBadge(run.status, row.updated))));
+      h("td", { colspan: "2" }, statusBadge(run))));
     return [line, ...members];
   }
 
@@ -60,8 +63,11 @@ export function listTable(list, view, { styles, expanded, change }) {
 
 const runLink = (id, text) => h("a", { href: `#/runs/${id}`, title: text, "data-key": `link ${id}` }, text);
 
-function settingCell(values, key) {
-  return h("td", { className: key === "strategy" ? "setting method" : "setting", title: values.slice(0, 20).join(", ") }, values.length > 3 ? `${values.length} values` : values.join(", "));
+function settingCell(values, { key, title }) {
+  const one = (value) => h("span", { className: value.length <= SHORT_VALUE ? "whole" : "long" }, withNumbers(value));
+  const texts = values.length > 3 ? [`${values.length} values: `, one(values[0]), " to ", one(values.at(-1))] : values.flatMap((value, k) => (k ? [", ", one(value)] : one(value)));
+  if (key === "strategy") return h("td", { className: "setting method" }, values.length > 3 ? `${values.length} methods` : withNumbers(values.join(", ")));
+  return h("td", { className: "setting", "data-title": title }, h("span", {}, texts));
 }
 
 // The tags that only some runs of a row have, each with their seeds.
@@ -72,21 +78,22 @@ function tagsOfSeeds({ runs, tags }) {
 }
 
 function scoreCell(text, column, ...remarks) {
-  const cell = h("td", { className: "metric num", "data-title": nameColumn(column) }, text ?? "–", remarks.filter(Boolean).flatMap((remark) => [" ", h("span", { className: "quiet" }, remark)]));
-  return text ? cell : Object.assign(cell, { className: "metric num quiet", title: "not measured" });
+  const cell = h("td", { className: "metric num", "data-title": nameColumn(column) }, h("span", {}, text ?? "–"), remarks.filter(Boolean).flatMap((remark) => [" ", h("span", { className: "quiet" }, remark)]));
+  return text ? cell : Object.assign(cell, { className: "metric num quiet" });
 }
 
-function metricCell({ text: [mean, spread], count }, numRuns, column) {
-  return scoreCell(mean, column, spread && `± ${spread}`, count && count < numRuns && `(${count} of ${numRuns})`);
+function metricCell({ text: [mean, spread], count, marks = [] }, numRuns, column) {
+  return scoreCell(mean, column, spread && `± ${spread}`, count && count < numRuns && `(${count} of ${numRuns})`, mean && marks.length && `(${marks.join(", ")})`);
 }
 
 function statusCell(row) {
-  const badges = Object.entries(row.statuses).map(([status, count]) => {
-    const badge = statusBadge(status, row.updated);
-    if (row.runs.length > 1) badge.lastChild.before(`${formatInteger(count)} `);
-    return badge;
-  });
+  const states = new Map();
+  for (const run of row.runs) {
+    const key = `${run.status} ${run.trouble}`;
+    states.set(key, [run, 1 + (states.get(key)?.[1] ?? 0)]);
+  }
+  const badges = [...states.values()].map(([run, count]) => statusBadge(run, row.runs.length > 1 && count));
   const progress = row.statuses.running ? `round ${formatInteger(row.round)} / ${formatInteger(row.rounds)}` : "";
-  const pooled = row.num_settings > 1 && h("span", { className: "tag", title: "These runs differ in more than the seed" }, `${formatInteger(row.num_settings)} settings`);
+  const pooled = row.num_settings > 1 && h("span", { className: "tag" }, `${formatInteger(row.num_settings)} settings`);
   return h("td", { className: "status" }, badges, h("span", { className: "quiet" }, progress), pooled);
 }

@@ -1,22 +1,21 @@
 // Draw the charts that fedsim/analysis/render/dashboard.py sends. The service chooses what they show.
-import { Chart, band, color, cssVariable, escapeLabel, line } from "./charts.js";
+import { Chart, band, color, cssVariable, legendSample, line } from "./charts.js";
 import { toggled } from "./controls.js";
-import { withCode } from "./dom.js";
+import { escapeLabel, h, withCode, withNumbers } from "./dom.js";
 import { capitalize } from "./format.js";
 
 const axis = (text, more) => ({ title: { text: escapeLabel(text), standoff: 4 }, ...more });
 const colorbar = (tickformat) => ({ thickness: 10, outlinewidth: 0, tickformat });
 
 const KINDS = {
-  lines({ curves, x, y, percent, least, most, metrics, from_zero: isFromZero }, hasLegend) {
-    const hovertemplate = `%{y:${percent ? ".1%" : ".3~g"}}`;
-    const bands = curves.filter((c) => c.high.some((end) => end !== null)).map((c) => band(c.x, c.low, c.high, c.style, { legendgroup: c.name }));
-    const lines = curves.map((c) => line(c.x, c.mean, c.name, c.style, { legendgroup: c.name, showlegend: hasLegend && curves.length > 1, hovertemplate }));
-    if (metrics) lines[0].line.dash = "solid"; // On a run's page, no other method needs to be told apart.
+  lines({ curves, x, y, percent, scale, least, most, subject, from_zero: isFromZero }) {
+    const hovertemplate = percent ? "%{y:.1f}%" : "%{y:.3~g}";
+    const bands = curves.filter((c) => c.high.some((end) => end !== null)).map((c) => band(c.x, c.low, c.high, c.style));
+    const lines = curves.map((c) => line(c.x, c.mean, c.name, c.style, { hovertemplate }, c.isSolid));
     // Plotly pads a constant curve by 1 on both sides. The margin keeps a line on the limit visible.
-    const autorangeoptions = { clipmin: least === null ? undefined : least - 0.005, clipmax: most === null ? undefined : most + 0.005 };
-    const yaxis = { tickformat: percent ? ".1~%" : "", rangemode: isFromZero ? "tozero" : "normal", autorangeoptions };
-    return { traces: [...bands, ...lines], labels: { y }, layout: { hovermode: x === "round" && hasLegend ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
+    const autorangeoptions = { clipmin: least === null ? undefined : scale * (least - 0.005), clipmax: most === null ? undefined : scale * (most + 0.005) };
+    const yaxis = { ticksuffix: percent ? "%" : "", rangemode: isFromZero ? "tozero" : "normal", autorangeoptions };
+    return { traces: [...bands, ...lines], labels: { y }, layout: { hovermode: x === "round" && subject ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
   },
   scatter({ series, x, y, log_x: isLogX }) {
     const points = ({ texts, style }) => ({ mode: "markers+text", text: texts.map(escapeLabel), textposition: "top center", textfont: { size: 10, color: color(style) }, marker: { size: 10, color: color(style) }, cliponaxis: false, hovertemplate: "%{text}<br>%{y:,.4~r}, %{x:.3~g} MB" });
@@ -49,11 +48,21 @@ const KINDS = {
   },
 };
 
-function listRows({ x, curves, metrics, labels, values, averaged }) {
-  const name = (text) => (averaged ? `${text} (${averaged})` : text);
-  if (labels) return [[x || "name", "value"], ...labels.map((label, k) => [label, values[k]])];
-  if (metrics) return [["metric", x, name("value")], ...curves.flatMap((c, index) => c.x.map((at, k) => [metrics[index], at, c.mean[k]]))];
-  return [["group", x, name("mean"), "low", "high"], ...curves.flatMap((c) => c.x.map((at, k) => [c.name, at, c.mean[k], c.low[k], c.high[k]]))];
+// Convert a chart's curves to the unit of its axis, once for the page and its exports.
+function inUnit(value) {
+  if (!value.curves) return value;
+  // The rounding removes the error of the product, as in 57.99999999999999.
+  const convert = (numbers) => (value.scale === 1 ? numbers : numbers.map((one) => (one === null ? null : Number((one * value.scale).toPrecision(15)))));
+  // On a run's page, no other method needs to be told apart.
+  const isSolid = (k) => Boolean(value.metrics) && k === 0;
+  const curves = value.curves.map((c, k) => ({ ...c, mean: convert(c.mean), low: convert(c.low), high: convert(c.high), isSolid: isSolid(k) }));
+  return { ...value, curves, legend: value.legend.map((entry, k) => ({ ...entry, isSolid: isSolid(k) })) };
+}
+
+function showLegend({ value, legend }) {
+  const entries = value.legend ?? [];
+  const isNamedByTitle = value.subject && entries.length === 1;
+  legend.replaceChildren(...(isNamedByTitle ? [] : entries).map((entry) => h("li", {}, legendSample(entry), h("span", {}, withNumbers(entry.name)))));
 }
 
 // Return a function that shows a list of charts in `container`. A chart that stays keeps its card, zoom and axis.
@@ -69,11 +78,9 @@ export function chartGrid(container, prefix, view, change, customize = () => ({}
   }
   function create(value, index) {
     const file = `${prefix}-${value.title.toLowerCase().replace(/[^a-z0-9]+/g, "-")}`;
-    const rows = (value.curves || value.labels) && (() => listRows(card.value));
     const className = { heat: "full", graph: "full tall" }[value.kind];
-    const make = () => ({ title: capitalize(card.value.title), ...KINDS[value.kind](card.value, !card.hasOutsideLegend) });
-    const card = new Chart({ title: capitalize(value.title), ...chooseScale(value), file, rows, className, ...customize(value, index) }, make);
-    return card;
+    const options = { title: capitalize(value.title), ...chooseScale(value), file, hasRows: Boolean(value.curves || value.labels), className };
+    return new Chart({ ...options, ...customize(value, index) }, KINDS[value.kind]);
   }
   return (values) => {
     const earlier = cards;
@@ -82,7 +89,8 @@ export function chartGrid(container, prefix, view, change, customize = () => ({}
     for (const [key, card] of earlier) if (!cards.has(key)) card.destroy();
     [...cards.values()].forEach((card, index) => {
       if (container.children[index] !== card.node) container.insertBefore(card.node, container.children[index] ?? null);
-      card.value = values[index];
+      card.value = inUnit(values[index]);
+      showLegend(card);
       card.hint.replaceChildren(...withCode(card.value.caption));
       card.refresh();
     });

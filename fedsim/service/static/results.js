@@ -1,5 +1,6 @@
 // The main table of the comparison page, as `fedsim table` makes it, with its exports.
-import { buildQuery, downloadFile, errorNotice, fetchJson, h, withCode } from "./dom.js";
+import { buildQuery, downloadFile, errorNotice, fetchJson, h, scrollBox, withCode, withNumbers } from "./dom.js";
+import { TRIAL_SCORES } from "./tuning.js";
 
 const SPREADS = { sd: "standard deviation", ci: "95% confidence interval", none: "none" };
 const EXPORTS = [["LaTeX", "latex", "tex", "application/x-tex"], ["Markdown", "markdown", "md", "text/markdown"], ["CSV", "csv", "csv", "text/csv"]];
@@ -42,28 +43,28 @@ export function renderTable({ header, row_titles: titles, rows, notes, tuning },
     spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, text))));
   const levels = header.map((spans) => spans.flatMap(({ text, span }) => Array(span).fill(text)));
   const headings = levels[0]?.map((_, k) => levels.map((level) => level[k]).filter(Boolean).join(", "));
-  const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, name)), cells.map((one, k) => cell(one, headings[k]))));
+  const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, withNumbers(name))), cells.map((one, k) => cell(one, headings[k]))));
   const table = h("table", { id, className: "stacked" }, h("thead", {}, heads), h("tbody", {}, lines));
-  return [h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": label }, table), h("p", { className: "quiet" }, withCode(notes.join(" "))), ...(tuning ? renderTuning(tuning) : [])];
+  return [...scrollBox(label, table), h("p", { className: "quiet" }, withCode(notes.join(" "))), ...(tuning ? renderTuning(tuning) : [])];
 }
 
 // One line for each method, which opens to its trials. A run that the service has found links to its page.
 function renderTuning({ title, methods, stored, commands }) {
   const links = (runs) => runs.filter((id) => stored.includes(id)).flatMap((id) => [" ", h("a", { href: `#/runs/${id}` }, "open")]);
-  const line = ({ values, score, runs }) => h("tr", {}, h("th", { scope: "row" }, values), h("td", {}, score), h("td", {}, String(runs.length), links(runs)));
+  const line = ({ values, score, runs }) => h("tr", {}, h("th", { scope: "row" }, withNumbers(values)), h("td", { "data-title": "Score" }, h("span", {}, withNumbers(score))), h("td", { "data-title": "Seeds" }, h("span", {}, String(runs.length), links(runs))));
   const head = () => h("thead", {}, h("tr", {}, ["Trial, the chosen first", "Score", "Seeds"].map((text) => h("th", { scope: "col" }, text))));
   function method({ cells: [name, runs, chosen, , margin], trials }) {
     if (!trials.length) return h("p", {}, `${name}: ${margin}`);
-    const table = h("table", {}, head(), h("tbody", {}, trials.map(line)));
+    const table = h("table", { className: "stacked" }, head(), h("tbody", {}, trials.map(line)));
     const run = trials.flatMap((trial) => trial.runs).filter((id) => stored.includes(id)).slice(0, 200);
     const compare = run.length > 0 && h("p", {}, h("a", { href: `#/compare?${buildQuery({ run })}` }, "Compare these trials"));
-    return h("details", {}, h("summary", {}, `${name}: ${chosen} (runs: ${runs}; tuning margin: ${margin})`), compare, h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Trials of ${name}` }, table));
+    return h("details", {}, h("summary", {}, withNumbers(`${name}: ${chosen} (runs: ${runs}; tuning margin: ${margin})`)), compare, scrollBox(`Trials of ${name}`, table));
   }
   const hints = commands.map((command) => h("p", { className: "quiet" }, "For the trials' curves, run ", h("code", {}, command)));
-  return [h("div", { id: "tuning" }, h("h3", {}, title), methods.map(method), hints)];
+  return [h("div", { id: "tuning" }, h("h3", {}, title), h("p", { className: "quiet" }, TRIAL_SCORES), methods.map(method), hints)];
 }
 
 function cell({ mean, spread, mark, note, bold }, heading) {
   const remark = note && h("span", { className: "quiet" }, mean ? ` (${note})` : note);
-  return h("td", { className: "num", "data-title": heading }, h("span", {}, bold ? h("b", {}, mean) : mean, spread && ` ± ${spread}`, mark, remark));
+  return h("td", { className: "num", "data-title": heading }, h("span", {}, bold ? h("b", {}, withNumbers(mean)) : withNumbers(mean), spread && withNumbers(` ± ${spread}`), mark, remark));
 }

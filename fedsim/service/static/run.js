@@ -1,6 +1,6 @@
 // The page of one run.
 import { metricMenu, smoothing } from "./controls.js";
-import { announce, buildQuery, errorNotice, fetchJson, follow, h, offer, withCode } from "./dom.js";
+import { announce, buildQuery, errorNotice, fetchJson, follow, h, offer, scrollBox, withCode, withNumbers } from "./dom.js";
 import { capitalize, formatDateTime, formatInteger, progressBar, statusBadge, tagChips } from "./format.js";
 import { chartGrid } from "./panels.js";
 
@@ -15,10 +15,13 @@ export function showRun(main, id, params) {
   const notices = h("details", { className: "card", hidden: true });
   const draw = chartGrid(panels, id, view, change);
   let shown = {};
-  main.replaceChildren(head, problem, notices, controls, panels, details);
+  const body = h("div", {}, notices, controls, panels, details);
+  main.replaceChildren(head, problem, body);
   const page = follow(read, show, (error) => {
+    // What a deleted run's page showed is no longer true.
+    if (error.status === 404) [shown, body.hidden] = [{}, true];
     if (!shown.run) head.replaceChildren(h("p", {}, h("a", { href: "#/" }, "All runs")));
-    problem.replaceChildren(errorNotice(error.status === 404 ? new Error("There is no such run in this store.") : error));
+    problem.replaceChildren(errorNotice(error.status === 404 ? new Error("There is no such run in this store. It may have been deleted.") : error));
   });
   const resumed = setInterval(() => shown.run && shown.run.status !== "running" && page.load(), 5000);
   return () => { page.close(); clearInterval(resumed); };
@@ -39,11 +42,11 @@ export function showRun(main, id, params) {
   function show(content) {
     const { run, messages } = content;
     problem.replaceChildren();
-    head.querySelector(".state")?.replaceWith(statusBadge(run.status, run.updated)); // a silent run becomes stale
+    body.hidden = false;
     if (content === shown) return run.status === "running";
     document.title = `${content.title} · fedsim`;
-    const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge(run.status, run.updated), tagChips(run.tags), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
-    const ending = content.ending.map((text) => h("p", { className: `notice ending ${run.status}` }, withCode(text)));
+    const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge({ status: run.status, trouble: content.trouble }), tagChips(run.tags), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
+    const ending = content.ending.map((text) => h("p", { className: `notice ending ${content.trouble ? "error" : run.status}` }, withCode(text)));
     head.replaceChildren(title, runMetadata(run, content.method), ...ending, tiles(run, content.latest), ...content.limits.map((text) => h("p", { className: "notice" }, text)));
     controls.hidden = false;
     offer(axes, Object.entries(content.axes), view.x ?? "round");
@@ -62,19 +65,19 @@ export function showRun(main, id, params) {
 
 function runMetadata(run, method) {
   const parts = [method, `seed ${run.seed}`, `${formatInteger(run.num_clients)} clients`, `started ${formatDateTime(run.started)}`];
-  return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", { className: "mono", title: "run id" }, run.id), run.folder && h("span", { className: "mono folder" }, run.folder));
+  return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", {}, "ID ", h("span", { className: "mono" }, run.id)), run.folder && h("span", { className: "mono folder" }, run.folder));
 }
 
 function tiles(run, { rows }) {
   const tile = (name, ...content) => h("div", { className: "card tile" }, h("dt", {}, capitalize(name)), h("dd", {}, ...content));
   const round = tile("round", h("span", { id: "round" }, formatInteger(run.round)), " ", h("small", {}, `/ ${formatInteger(run.rounds)}`), progressBar(run.round, run.rounds));
-  return h("dl", { className: "tiles" }, round, rows.map(({ names: [name], cells: [{ mean, note }] }) => tile(name, mean, " ", h("small", {}, note))));
+  return h("dl", { className: "tiles" }, round, rows.map(({ names: [name], cells: [{ mean, note }] }) => tile(name, h("span", { className: "whole" }, mean), " ", h("small", {}, withNumbers(note)))));
 }
 
 function noticeTable(message) {
   const rows = message.toReversed().map((one) => h("tr", {}, h("td", { className: "num" }, String(one.round)), h("td", {}, one.kind), h("td", { className: "num" }, one.client === null ? "" : String(one.client)), h("td", {}, withCode(one.text))));
   const heads = ["Round", "Kind", "Client", "Message"].map((text) => h("th", { scope: "col" }, text));
-  return [h("summary", {}, `Warnings and failures (${message.length}${message.length === 200 ? " latest" : ""})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Warnings and failures" }, h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
+  return [h("summary", {}, `Warnings and failures (${message.length}${message.length === 200 ? " latest" : ""})`), ...scrollBox("Warnings and failures", h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
 }
 
 function detailSections(run) {
@@ -82,6 +85,6 @@ function detailSections(run) {
   const rows = Object.entries(facts).filter(([, value]) => value).map(([name, value]) => h("tr", {}, h("th", { scope: "row" }, name), h("td", { className: "mono" }, String(value))));
   return [
     h("details", { className: "card" }, h("summary", {}, "Resolved scenario"), h("pre", { tabindex: "0" }, run.scenario || "The run recorded no scenario.")),
-    h("details", { className: "card" }, h("summary", {}, "Versions and hashes"), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Versions and hashes" }, h("table", {}, h("tbody", {}, rows)))),
+    h("details", { className: "card" }, h("summary", {}, "Versions and hashes"), scrollBox("Versions and hashes", h("table", {}, h("tbody", {}, rows)))),
   ];
 }

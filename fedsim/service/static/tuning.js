@@ -1,10 +1,12 @@
 // The maps of a study's tuning: each method's validation score over its two rates.
-import { buildQuery, errorNotice, fetchJson, follow, h, redraw } from "./dom.js";
+import { buildQuery, errorNotice, fetchJson, follow, h, redraw, scrollBox, withNumbers } from "./dom.js";
 import { formatInteger } from "./format.js";
 
 const MAX_OPEN = 3;
 const MAX_LINKS = 4;
 const PHASES = { running: "Tuning", interrupted: "Tuning was interrupted", lost: "Tuning has stopped reporting", finished: "Tuning has ended" };
+
+export const TRIAL_SCORES = "Tuning scores a trial on validation data: by default, the mean of up to five late evaluations, less a penalty for a sharp fall, averaged over the trial's seeds. So a score can differ from the last value of its curve.";
 
 const trialsAddress = (study) => `#/?${buildQuery({ trials: study.study })}`;
 const address = (study) => (study.id ? `#/tuning?${buildQuery({ study: study.id })}` : trialsAddress(study));
@@ -68,7 +70,7 @@ function board(study, heading) {
   return h("section", { className: "board", "aria-label": `Tuning of ${study.study}` },
     h("div", { className: "title" }, h(heading, {}, `${PHASES[study.state]}: ${study.study}`), h("span", { className: "quiet" }, counts), h("a", { href: trialsAddress(study), "data-key": study.id }, "List the trials")),
     h("p", { className: "meta map-key" }, key("best", "", "a stronger color is better"), key("leader", "", study.state === "finished" ? "chosen" : "leader"),
-      study.state === "running" && key("running", "", "running"), study.state === "running" && key("waiting", "", "waiting"), key("failed", "×", "failed"), h("span", {}, "A click opens a trial. Seeds differ in difficulty, so the leader need not have the best mean.")),
+      study.state === "running" && key("running", "", "running"), study.state === "running" && key("waiting", "", "waiting"), key("failed", "×", "failed"), h("span", {}, `A click opens a trial. ${TRIAL_SCORES} Seeds differ in difficulty, so the leader need not have the best mean. The margin is what more tuning could still gain.`)),
     maps);
 }
 
@@ -78,13 +80,13 @@ function map(search, study, heading) {
     search.x.ticks.map((_, x) => h("td", {}, cells.has(`${x} ${y}`) && trial(cells.get(`${x} ${y}`), `${study.id} ${search.name}`)))));
   const ticks = h("tr", {}, h("td"), search.x.ticks.map((tick) => h("th", { scope: "col" }, tick)));
   const counts = `${search.done} of ${search.budget} trials${search.failed ? `, ${search.failed} failed` : ""}`;
-  const margin = h("span", { title: "An allowance for what more tuning could still gain" }, `margin ${search.margin || "unknown"}`);
+  const margin = h("span", {}, `margin ${search.margin || "unknown"}`);
   return h("article", { className: "card map" },
     h("header", {}, h(heading, {}, search.name), h("span", { className: "quiet" }, counts)),
     h("p", {}, search.best ? [`${search.score} `, h("b", {}, search.best), ", ", margin] : "No score yet"),
-    h("p", { className: "quiet" }, search.leader || "\u00a0"),
+    h("p", { className: "quiet" }, withNumbers(search.leader || "\u00a0")),
     search.y.name && h("p", { className: "axis" }, `↑ ${search.y.name}`),
-    h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": `Scores of ${search.name} in ${study.study}` }, h("table", {}, h("tbody", {}, rows.reverse(), ticks))),
+    scrollBox(`Scores of ${search.name} in ${study.study}`, h("table", {}, h("tbody", {}, rows.reverse(), ticks))),
     h("p", { className: "axis num" }, `${search.x.name} →`));
 }
 
