@@ -160,7 +160,8 @@ def test_a_diverged_run_shows_its_reason_and_the_classes_that_it_misses(store, a
     expect(page.locator(".ending").first).to_contain_text(diverged["reason"].replace("`", ""))
     shoot("diverged")
     page.goto(f"{address}/#/runs/{frozen['run']}")
-    expect(page.locator(".ending")).to_contain_text(re.compile(f"never predicts .* {list_never_predicted(frozen)[0]}"))
+    missed = re.compile(f"never predicts .* {list_never_predicted(frozen)[0]}")
+    expect(page.locator(".ending")).to_contain_text(["Exploding", missed])
 
 
 @pytest.mark.browser

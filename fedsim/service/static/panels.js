@@ -14,6 +14,8 @@ const KINDS = {
     const lines = curves.map((c) => line(c.x, c.mean, c.name, c.style, { hovertemplate }, c.isSolid));
     // Plotly pads a constant curve by 1 on both sides. The margin keeps a line on the limit visible.
     const autorangeoptions = { clipmin: least === null ? undefined : scale * (least - 0.005), clipmax: most === null ? undefined : scale * (most + 0.005) };
+    const values = new Set(curves.flatMap((c) => c.mean).filter((one) => one !== null));
+    if (percent && values.size === 1) autorangeoptions.include = [0, 100];
     const yaxis = { ticksuffix: percent ? "%" : "", rangemode: isFromZero ? "tozero" : "normal", autorangeoptions };
     return { traces: [...bands, ...lines], labels: { y }, layout: { hovermode: x === "round" && subject ? "x unified" : "closest", xaxis: axis(x, { exponentformat: "SI" }), yaxis } };
   },
