@@ -68,7 +68,8 @@ FAULTS = r"""() => {
     while (texts.nextNode()) {
         const node = texts.currentNode;
         if (node.parentElement.closest("svg, pre, select, .mono") || !node.parentElement.checkVisibility()) continue;
-        for (const { 0: number, index } of node.data.matchAll(/-?\b\d+([.,]\d+)*(e[-+]\d+)?\b/g)) {
+        // The digits in a name or a path, as in "pytest-26", are no number.
+        for (const { 0: number, index } of node.data.matchAll(/(?<![\w/.-])-?\d+([.,]\d+)*(e[-+]\d+)?\b/g)) {
             const range = new Range();
             range.setStart(node, index);
             range.setEnd(node, index + number.length);
@@ -240,7 +241,8 @@ def test_a_random_walk_leaves_every_page_whole(count, site, database, page, shoo
     page.goto(starts[1])
     # Count the requests that are under way, since a step is over only when its answers are drawn.
     page.evaluate("""() => {
-        const request = window.request ??= window.fetch.bind(window);
+        if ("pending" in window) return;
+        const request = window.fetch.bind(window);
         window.pending = 0;
         const end = () => setTimeout(() => window.pending--, 60);
         window.fetch = (...all) => (window.pending++, request(...all).finally(end));
