@@ -7,9 +7,11 @@ from dataclasses import replace
 from typing import Any
 
 from fedsim.analysis.render.dashboard import render_chart, render_json
+from fedsim.analysis.results.confidence_bands import ConfidenceBand
 from fedsim.analysis.results.facts import list_chart_caveats
 from fedsim.analysis.results.grouped import Results
 from fedsim.analysis.results.limits import list_limits
+from fedsim.analysis.results.run_set import RecordedRun
 from fedsim.analysis.results.troubles import Trouble
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.analysis.results.x_axis import get_metric_for_axis
@@ -115,10 +117,10 @@ def _chart_methods(
 ) -> MetricSubplot:
     runs = results.runs
     in_percent = is_shown_in_percent(runs, metric)
-    curves = {}
-    styles = {}
-    groups = {}
-    titles = {}
+    curves: dict[str, ConfidenceBand] = {}
+    styles: dict[str, int] = {}
+    groups: dict[str, str] = {}
+    titles: dict[RecordedRun, str] = {}
     for label, method in results.methods.items():
         drawn = results.groups[label] if is_apart else [*results.drawn[label].values()]
         entry = name_curve(runs, metric, method.name, drawn)
