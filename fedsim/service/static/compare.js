@@ -1,7 +1,7 @@
 // The comparison page: curves, bands over seeds, and paired differences.
 import { lineSample } from "./charts.js";
 import { metricMenu, smoothing } from "./controls.js";
-import { buildQuery, errorNotice, fetchJson, follow, h, offer } from "./dom.js";
+import { buildQuery, errorNotice, fetchJson, follow, h, offer, withNumbers } from "./dom.js";
 import { selectedRuns } from "./list.js";
 import { chartGrid } from "./panels.js";
 import { renderTable, resultsTable } from "./results.js";
@@ -94,5 +94,5 @@ function chip(group, troubles, remove) {
   const words = group.runs.map((id) => troubles[id]).filter(Boolean);
   const warnings = [...new Set(words)].map((word) => h("span", { className: "troubled" }, `, ${words.filter((one) => one === word).length} ${word}`));
   const drop = h("button", { type: "button", "aria-label": `Remove ${group.title}`, onclick: () => remove(group.runs) }, "×");
-  return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}`, title: group.label }, group.title), h("small", {}, seeds + excluded, warnings), drop);
+  return h("li", { className: "card" }, mark, h("a", { href: `#/runs/${group.runs[0]}`, title: group.label }, withNumbers(group.title)), h("small", {}, seeds + excluded, warnings), drop);
 }

@@ -1,6 +1,6 @@
 // The list's toolbar: search, filters, grouping and columns.
 import { checklist, menu, metricChoices, toggled } from "./controls.js";
-import { fetchJson, h, offer, redraw } from "./dom.js";
+import { fetchJson, h, offer, redraw, withNumbers } from "./dom.js";
 
 const STATUSES = ["running", "lost", "completed", "stopped", "diverged", "interrupted", "failed", "archived"];
 const SIGNS = { "=": "=", "!=": "≠", "<": "<", "<=": "≤", ">": ">", ">=": "≥" };
@@ -37,7 +37,7 @@ export function listControls(view, change, smooth) {
 
   function chip(text, changes) {
     const remove = () => { search.focus(); change(changes); };
-    return h("li", { className: "card" }, text, h("button", { type: "button", "data-key": text, "aria-label": `Remove ${text}`, onclick: remove }, "×"));
+    return h("li", { className: "card" }, h("span", {}, withNumbers(text)), h("button", { type: "button", "data-key": text, "aria-label": `Remove ${text}`, onclick: remove }, "×"));
   }
 
   function update(latest) {

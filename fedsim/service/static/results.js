@@ -39,8 +39,8 @@ export function resultsTable(view, remember) {
 // Draw a `Table` as fedsim/analysis/render/dashboard.py sends it.
 export function renderTable({ header, row_titles: titles, rows, notes, tuning }, id, label) {
   const heads = header.map((spans, depth) => h("tr", {},
-    titles.map((title) => (depth === header.length - 1 ? h("th", { scope: "col" }, title) : h("td"))),
-    spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, text))));
+    titles.map((title) => (depth === header.length - 1 ? h("th", { scope: "col" }, withNumbers(title)) : h("td"))),
+    spans.map(({ text, span }) => h(text ? "th" : "td", { scope: text ? "col" : null, colspan: String(span), className: span > 1 ? "spanning" : "num" }, withNumbers(text)))));
   const levels = header.map((spans) => spans.flatMap(({ text, span }) => Array(span).fill(text)));
   const headings = levels[0]?.map((_, k) => levels.map((level) => level[k]).filter(Boolean).join(", "));
   const lines = rows.map(({ names, cells }) => h("tr", {}, names.map((name) => h("th", { scope: "row" }, withNumbers(name))), cells.map((one, k) => cell(one, headings[k]))));

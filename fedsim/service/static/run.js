@@ -45,7 +45,7 @@ export function showRun(main, id, params) {
     body.hidden = false;
     if (content === shown) return run.status === "running";
     document.title = `${content.title} · fedsim`;
-    const title = h("div", { className: "title" }, h("h1", { title: run.name }, content.title), statusBadge({ status: run.status, trouble: content.trouble }), tagChips(run.tags), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
+    const title = h("div", { className: "title" }, h("h1", { title: run.name }, withNumbers(content.title)), statusBadge({ status: run.status, trouble: content.trouble }), tagChips(run.tags), h("a", { href: `#/compare?run=${id}` }, "Compare"), h("a", { href: `${address}/rounds.csv`, download: "" }, "CSV"));
     const ending = content.ending.map((text) => h("p", { className: `notice ending ${content.trouble ? "error" : run.status}` }, withCode(text)));
     head.replaceChildren(title, runMetadata(run, content.method), ...ending, tiles(run, content.latest), ...content.limits.map((text) => h("p", { className: "notice" }, text)));
     controls.hidden = false;
@@ -65,7 +65,7 @@ export function showRun(main, id, params) {
 
 function runMetadata(run, method) {
   const parts = [method, `seed ${run.seed}`, `${formatInteger(run.num_clients)} clients`, `started ${formatDateTime(run.started)}`];
-  return h("p", { className: "meta" }, parts.map((part) => h("span", {}, part)), h("span", {}, "ID ", h("span", { className: "mono" }, run.id)), run.folder && h("span", { className: "mono folder" }, run.folder));
+  return h("p", { className: "meta" }, parts.map((part) => h("span", {}, withNumbers(part))), h("span", {}, "ID ", h("span", { className: "mono" }, run.id)), run.folder && h("span", { className: "mono folder" }, run.folder));
 }
 
 function tiles(run, { rows }) {
