@@ -16,6 +16,7 @@ import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.decisions import Limit, Paired
+from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.methods import Method
 from fedsim.analysis.results.run_grouping import label_groups
 from fedsim.analysis.results.run_set import (
@@ -37,6 +38,7 @@ from fedsim.analysis.results.variance import (
 from fedsim.analysis.results.vectors import read_client_scores, read_folder_client_scores
 from fedsim.analysis.results.x_axis import BUDGET_METRICS
 from fedsim.metrics.client_scores import ClientScores
+from fedsim.metrics.collapse import Ends
 from fedsim.metrics.declarations import RANKED_ON_REQUEST, select_metrics
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
 from fedsim.metrics.metric import Metric, Reduction
@@ -61,6 +63,15 @@ def reduce_curve(curve: Series, how: Reduction, last: int = 1) -> float:
     trained = values[rounds > 0]
     count = {"final": last, "mean": len(trained), "cumulative": 1}[how]
     return float(trained[-count:].mean())
+
+
+def find_ends(curve: Series, how: Reduction, last: int, *, is_higher: bool) -> Ends:
+    """Return a run's first, final and best value. The best one averages as many evaluations as the final one."""
+    rounds, values = curve
+    count = min(last, len(values))
+    means = np.convolve(values, np.ones(count) / count, "valid")
+    best = means.max() if is_higher else means.min()
+    return Ends(values[0] if rounds[0] == 0 else nan, reduce_curve(curve, how, last), float(best))
 
 
 def find_last(runs: Iterable[RecordedRun]) -> int:
@@ -109,6 +120,7 @@ class Results:
     last : the number of final evaluations to average.
     any_data : as in `RecordedRun.choose_metric`.
     described : the methods by label. By default, their runs describe them.
+    in_percent : whether notes give a fraction in percent, as the view around them does.
     """
 
     runs: RunSet
@@ -117,6 +129,7 @@ class Results:
     last: int = 1
     any_data: bool = False
     described: Mapping[str, Method] | None = None
+    in_percent: bool = False
 
     @classmethod
     def from_repeats(cls, runs: RunSet, prefix: str = "") -> Results:
@@ -213,6 +226,16 @@ class Results:
     def get_title(self, metric: str) -> str:
         """Return a metric's name, with a note if it was measured on training examples."""
         return self.runs.get_title(metric) + note_training_examples(metric, self.runs.runs)
+
+    def shows_percent(self, metric: str) -> bool:
+        """Return whether notes give this metric in percent."""
+        return self.in_percent and self.runs.catalog.define(metric).most == 1
+
+    def format_value(self, value: float, metric: str) -> str:
+        """Format a metric's value for a note."""
+        if self.shows_percent(metric):
+            return f"{100 * value:.1f} %"
+        return choose_digits(value, self.runs.define(metric)).format(value)
 
     def read_curve(self, run: RecordedRun, metric: str) -> Series | None:
         """Return a run's (rounds, values), or None if the metric is not measured."""
