@@ -18,7 +18,9 @@ from tests.flower.superlink import read_cohorts
 @pytest.mark.slow
 def test_a_stored_deployment_continues_to_the_result_of_its_release(release, rule, unpack, monkeypatch):
     monkeypatch.setattr("fedsim.flower.rounds.CONNECTION_WAIT_S", 0.0)
-    monkeypatch.setitem(DEPLOYED, "fedstale", DEPLOYED["fedstale"] | {"cutoff": None})
+    # Release 0.13 gave `cutoff` a default.
+    if int(release.split(".")[1]) < 13:
+        monkeypatch.setitem(DEPLOYED, "fedstale", DEPLOYED["fedstale"] | {"cutoff": None})
     project = unpack(release)
     folder, longer = project / "deployments" / rule, project / "longer-deployments" / rule
     assert fedsim.load("deployments/fedsim.db", runs=[rule])["round"].max() == ROUNDS

@@ -232,7 +232,7 @@ def _assemble_experiment(
         )  # p_i is the probability that a client replies.
     sizes = data.num_examples
     if scenario.client.app is not None and strategy.weights == "examples" and scenario.client.sizes == "replies":
-        sizes = ask_for_sizes(scenario, data)
+        sizes = ask_for_sizes(scenario, data, build_experiment)
     weights = compute_objective_weights(strategy.weights, sizes)
     if held_out is not None:
         process = ProcessWithoutHeldOutClients(process, held_out)

@@ -349,6 +349,7 @@ def free_default_options(
 def _ignores_rate(scenario: Scenario, known: dict[str, bool]) -> bool:
     if scenario.client.app is None:
         return False
+    from fedsim.engine.experiment import build_experiment
     from fedsim.engine.experiment.app_probes import ignores_rate
 
     key = repr(scenario.client)
@@ -356,7 +357,7 @@ def _ignores_rate(scenario: Scenario, known: dict[str, bool]) -> bool:
         known[key] = False
         # The trials report an app's failure, unless only their machines have its data.
         with suppress(FedsimError):
-            known[key] = ignores_rate(scenario)
+            known[key] = ignores_rate(scenario, build_experiment)
     return known[key]
 
 
