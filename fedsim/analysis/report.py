@@ -14,8 +14,9 @@ from html import escape
 from typing import Literal
 
 from fedsim.analysis.render import figures
-from fedsim.analysis.render.figures import render_panels_png, render_sheet
+from fedsim.analysis.render.figures import render_panels_png
 from fedsim.analysis.render.html import HtmlReportSection, page
+from fedsim.analysis.render.sheet import render_sheet
 from fedsim.analysis.results.confidence_bands import ConfidenceBand, compute_confidence_band
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.facts import GENERAL, list_caveats

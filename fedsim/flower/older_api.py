@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MetricRecord
 from flwr.common import EvaluateIns, FitIns, Parameters
@@ -19,12 +19,38 @@ from fedsim.flower_private import having_task_identity
 if TYPE_CHECKING:
     from flwr.serverapp import Grid
 
-    from fedsim.flower.rounds import DeployedStrategy
-
 ClientManager = Any
 """The older API's registry of connected clients."""
 Instructions = list[tuple[Any, Any]]
 """Pairs of a client's proxy and what it gets or has returned."""
+
+
+class Deployed(Protocol):
+    """The steps of `DeployedStrategy`'s own loop."""
+
+    def open_session(
+        self, arrays: ArrayRecord, num_rounds: int, config: ConfigRecord
+    ) -> AbstractContextManager[tuple[ArrayRecord, int]]: ...
+
+    def pass_model_on(self, round: int) -> ArrayRecord: ...
+
+    def configure_train(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]: ...
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]: ...
+
+    def evaluate_on_server(self, evaluate_fn: Any, round: int, arrays: ArrayRecord) -> MetricRecord | None: ...
+
+    def invite_to_evaluate(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]: ...
+
+    def average_evaluations(self, replies: Iterable[Message]) -> MetricRecord | None: ...
+
+    def save_round(self, round: int, metrics: MetricRecord | None) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -57,7 +83,7 @@ class OlderApi:
     Its loop always begins at round 1, so the rounds that a saved deployment has finished stay empty.
     """
 
-    def __init__(self, strategy: DeployedStrategy, options: OlderOptions) -> None:
+    def __init__(self, strategy: Deployed, options: OlderOptions) -> None:
         self.options = options
         self._strategy = strategy
         self._proxies = _Proxies()
