@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import fedsim
+from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES
 from fedsim.store.database import Store
@@ -104,3 +105,18 @@ def test_a_table_says_which_method_has_which_noise():
         *({"strategy": {"name": name}, "privacy": {"kind": "central", "noise": n}} for name, n in noises.items())
     )
     assert any(note.startswith("FedAvgM") and "noise=2" in note for note in fedsim.table("fedsim.db").attrs["notes"])
+
+
+@pytest.mark.slow
+def test_a_figure_and_the_list_say_what_a_table_says(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    scenario = {"name": "s", "rounds": 2, "data": {"dataset": "digits", "clients": 2}, "model": "linear"}
+    fedsim.run(scenario, out="runs/plain")
+    privacy = {"kind": "dp_sgd", "clip": 1.0, "noise": 3.0, "delta": 1e-5}
+    fedsim.run(scenario, out="runs/other", strategy="fedvarp", privacy=privacy, client__lr=3000.0)
+    assert main(["figure", "runs/plain", "runs/other", "--out", "f.svg"]) == 0
+    caption = Path("f.caption.txt").read_text()
+    assert "without the differential privacy" in caption
+    assert "client.lr" in caption
+    assert main(["runs"]) == 0
+    assert capsys.readouterr().out.count("exploding") == 1

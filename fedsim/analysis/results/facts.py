@@ -17,13 +17,14 @@ from math import inf, isfinite
 import numpy as np
 
 from fedsim.analysis.results.confidence_bands import ConfidenceBand
+from fedsim.analysis.results.differences import describe_differences
 from fedsim.analysis.results.digits import choose_digits
 from fedsim.analysis.results.grouped import Results, find_ends
 from fedsim.analysis.results.limits import list_limits
 from fedsim.analysis.results.methods import COLLAPSED, Method, Preparation
 from fedsim.analysis.results.paired_statistics import compute_t_confidence_interval
 from fedsim.analysis.results.references import find_reference
-from fedsim.analysis.results.run_set import RecordedRun
+from fedsim.analysis.results.run_set import METHOD, RecordedRun
 from fedsim.analysis.results.update_error import ERROR_RATIO, describe_update_error
 from fedsim.analysis.results.x_axis import TIME_AXIS, locate_rounds
 from fedsim.analysis.tuning import ALL_DIVERGED, NOT_LEARNED
@@ -458,7 +459,15 @@ def _as_sentence(text: str) -> str:
 
 def list_chart_caveats(settings: Settings, metric: str) -> tuple[str, ...]:
     """Return a metric's caveats as the clauses of a figure's caption."""
-    return tuple(note.removesuffix(".") for note in list_caveats(settings, metric))
+    notes = list(list_caveats(settings, metric))
+    for results in settings.values():
+        notes += (
+            f"{results.titles[label]}: {note}"
+            for label in results.groups
+            for note in _unequal_privacy(results, label, GENERAL)
+        )
+        notes += describe_differences([METHOD], {(label,): runs for label, runs in results.groups.items() if runs})
+    return tuple(note.removesuffix(".") for note in dict.fromkeys(notes))
 
 
 def _describe_study(settings: Settings) -> Iterator[str]:

@@ -94,7 +94,10 @@ class MetricSubplot:
     @property
     def positive_y_range(self) -> tuple[float, float]:
         """The lowest and the highest positive y value of the plotted curves, or (0, 0) if no value is positive."""
-        means = np.concatenate([np.zeros(0), *(curve.mean[curve.mean > 0] for curve in self.shown.values())])
+        positive = [curve.mean[curve.mean > 0] for curve in self.shown.values()]
+        # A curve that is zero but for rounding would flatten all others on a log axis.
+        noise = 1e-12 * max((one.max(initial=0) for one in positive), default=0)
+        means = np.concatenate([np.zeros(0), *(one for one in positive if (one > noise).any())])
         return (float(means.min()), float(means.max())) if len(means) else (0.0, 0.0)
 
     @property

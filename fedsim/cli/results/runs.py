@@ -38,6 +38,7 @@ def runs(
     from fedsim.analysis.frames import open_database_for_reading
     from fedsim.analysis.results.run_grouping import find_distinguishing_settings
     from fedsim.analysis.results.run_set import RecordedRun, RunSet
+    from fedsim.analysis.results.troubles import find_troubles
     from fedsim.metrics.main_metric import get_score
     from fedsim.metrics.service_client import is_service_url
     from fedsim.store.queries import read_run_list_change_marker
@@ -46,6 +47,8 @@ def runs(
     with open_database_for_reading(choose_database(store, "runs")) as database:
         matches = find_runs(database, RunFilter(text=search, tag=tag, trials="" if is_service_url(store) else None))
         rows = {row.run: row for row in database.runs([match.run for match in matches[:limit]])}
+        recorded = [*map(RecordedRun, rows.values())]
+        troubles = find_troubles(database, recorded, recorded)
         has_runs = read_run_list_change_marker(database)[0] > 0
     shown = [match for match in matches[:limit] if match.run in rows]
     differences = find_distinguishing_settings(list(rows.values()))
@@ -55,10 +58,13 @@ def runs(
         _describe_run(rows[match.run], formats, group=match.group, differs=differences[match.run], tags=match.tags_text)
         for match in shown
     ]
+    for row in cells:
+        if trouble := troubles.get(row["run"]):
+            row["status"] += f", {trouble.word}"
     names = ["run", "name", "strategy", "seed", "status", "rounds", "started"]
     names += [name for name in ("group", "differs", "tags") if any(row[name] for row in cells)]
     body = ([row[name] for name in (*names, *formats)] for row in cells)
-    catalog = RunSet.from_runs(None, map(RecordedRun, rows.values())).catalog
+    catalog = RunSet.from_runs(None, recorded).catalog
     print_table("", [*names, *map(catalog.get_title, formats)], body, stub=len(names))
     if len(matches) > limit:
         typer.echo(f"{len(matches) - limit} more; increase --limit to show them")

@@ -39,6 +39,7 @@ from fedsim.tabular.cells import select_columns
 from fedsim.tabular.errors import ReadError
 
 MAX_ONE_HOT_VALUES = 50
+_CLOCK = re.compile(r"\s*\d+(:\d\d){1,2}([.,]\d+)?\s*")
 MAX_LISTED_FEATURES = 60
 MAX_CLIENTS = 10
 MAX_COHORT = 30
@@ -144,7 +145,9 @@ class TableDraft:
             return list_time_columns(self._options)
         names = [name for one in dates for name in one]
         has_gaps = any(not self._file.column(self._file.names.index(name)).is_text.all() for name in names)
-        if len(dates) == 1 and not has_gaps:
+        # A clock without a day may be a duration.
+        is_clock = len(names) == 1 and bool(_CLOCK.fullmatch(self._file.cells(self._file.names.index(names[0]))[0]))
+        if len(dates) == 1 and not (has_gaps or is_clock):
             self.data["time"] = names[0] if len(names) == 1 else names, "when each row was recorded; no feature"
             self.data["split_by"] = "time", "test on the latest fifth of the rows; or random"
             return dates[0]
@@ -155,8 +158,14 @@ class TableDraft:
             "test on a random fifth of the rows; `time: COLUMN` and `time` take the latest",
         )
         if dates:
-            fact = "several columns hold dates" if len(dates) > 1 else "some dates are missing"
             advice = f"to predict the future, set `time: {dates[0][0]}` and `split_by: time`"
+            if len(dates) > 1:
+                fact = "several columns hold dates"
+            elif has_gaps:
+                fact = "some dates are missing"
+                advice += ", after you have filled or removed the rows without one"
+            else:
+                fact = f"{names[0]!r} may be a duration"
             self.notes.append(f"data.split_by: note: {fact}, so the test rows are drawn at random; {advice}")
         return ()
 
@@ -246,6 +255,7 @@ class TableDraft:
         ):
             advice = "unless you want to predict the future, set `split_by: random`"
             self.notes.append(f"data.split_by: note: the latest rows are held out, and {shift}; {advice}")
+            self.data["split_by"] = "time", f"the latest rows are held out, and {shift}; or random"
         return data
 
     def _list_features(self) -> None:
