@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Annotated, Literal
 
 import numpy as np
-from annotated_types import Ge, Gt, Le
+from annotated_types import Gt, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
 from fedsim.core.config.serialization import ADDED_LATER
@@ -34,8 +34,6 @@ class ClientSelection(Selection):
     """
 
     privacy_kinds = ("dp_sgd", "local", "central")
-    size: Annotated[int, Ge(1)] | None = None
-    """The number of clients to select in each round. If fewer are available, all of them take part."""
     fraction: Annotated[float, Gt(0), Le(1)] | None = field(default=None, metadata=ADDED_LATER)
     """The share of the available clients to select, instead of `size`. As in Flower's FedAvg, it is rounded down, but
     to no fewer than two."""

@@ -23,6 +23,9 @@ from fedsim.plugins.randomness import seeding_global_generators
 class Selection(ABC):
     """Base class of the choices under `participation.select`. A new one derives from `Selector`."""
 
+    size: Annotated[int, Ge(1)] | None = None
+    """The number of clients to select in each round. If fewer are available, all of them take part."""
+
     @abstractmethod
     def count_places(self, available: int) -> int:
         """Return how many clients are selected at most, if this many are available."""
@@ -53,7 +56,7 @@ class Selector(Selection):
     True
     """
 
-    size: Annotated[int, Ge(1)]
+    size: Annotated[int, Ge(1)] = field()
     """The number of clients to select in each round. If fewer are available, all of them take part."""
 
     is_adaptive: ClassVar[bool] = True

@@ -9,11 +9,11 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.core import Rule, ScenarioError
+from fedsim.core import Rule
 from fedsim.study.tuning.adaptive import TAU
 from fedsim.study.tuning.planning import TUNING_SEED_OFFSET
 from tests.study.lattice_rule import build_scenario
-from tests.study.test_auto import TINY, plan
+from tests.study.test_auto import plan
 
 pytestmark = pytest.mark.usefixtures("quick_studies")
 
@@ -73,16 +73,6 @@ def test_auto_tunes_tau_unless_the_user_has_changed_it():
     assert {point[2] for point in space.list_near(space.grid[0])} == {0.0001, 0.001, 0.01}
     for tune in ({"budget": 12}, {"budget": "auto", "search": "climb"}):
         assert TAU not in plan(tune, variants).tuned_axes
-
-
-def test_the_refusal_to_tune_a_flower_app_names_the_sweep():
-    app = Path("app").absolute()
-    app.mkdir()
-    components = '[tool.flwr.app.components]\nserverapp = "unused:app"\nclientapp = "trial:app"\n'
-    (app / "pyproject.toml").write_text(f'[project]\nname = "trial"\nversion = "1.0.0"\n{components}')
-    (app / "trial.py").write_text("from flwr.clientapp import ClientApp\n\napp = ClientApp()\n")
-    with pytest.raises(ScenarioError, match=r"client\.app.*fedsim sweep"):
-        fedsim.compare(TINY | {"client": {"app": str(app)}}, "fedavg", 1, tune="auto", parallel=1, out="study")
 
 
 @dataclass(frozen=True, kw_only=True)

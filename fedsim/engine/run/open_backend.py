@@ -289,7 +289,7 @@ def create_training_loop(
     experiment: Experiment,
     environment: ParticipationSimulator,
     overlap: Executor | None,
-    server_device: str,
+    server_device: str = "cpu",
     **common: Any,
 ) -> AnyRoundLoop:
     """Create the training loop for the scenario's strategy.
