@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from fedsim.participation.selector import Selection
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.reference import PythonObjectInScenario
 from fedsim.scenario.config_types import get_config_keys, get_option_type, get_values_allowed_by_annotation
@@ -158,12 +159,11 @@ def _keep_options_valid_for_new_kind(
         return {}
     before = get_config_keys(old)
     after = get_config_keys(new)
-    shared = (
-        name
-        for name in before
-        if name != allowed.tag_key and name in after and before[name].annotation == after[name].annotation
-    )
-    kept = {name: base.entries[name] for name in shared if name in base.entries}
+    shared = {name for name in before.keys() & after.keys() if before[name].annotation == after[name].annotation}
+    # A selector requires the size, which uniform sampling may replace with a fraction.
+    if issubclass(old, Selection) and issubclass(new, Selection):
+        shared.add("size")
+    kept = {name: base.entries[name] for name in before if name in shared - {allowed.tag_key} and name in base.entries}
     # Only its data show whether a plugin can be partitioned.
     if allowed.tag_key == "dataset" and not issubclass(new, PluginConfig):
         is_pooled = "partition" in after and after["partition"].default is not None
