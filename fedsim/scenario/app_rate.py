@@ -23,15 +23,12 @@ def adopt_app_rate(client: LocalTrainingConfig, folder: str, raw: RawScenario) -
         return client
     others = {key: value for key, value in client.run_config.items() if key != name}
     written = find_yaml_node_at_path(raw.tree, _LR)
-    order = _find_last_override(raw, _LR) - _find_last_override(raw, ("client", "run_config", name))
-    if written is not None and (name not in client.run_config or order > 0):
+    # If both keys are written, an override decides between them.
+    is_lr_set = is_overridden(_LR, raw.history.overridden)
+    is_tied = is_lr_set == is_overridden(("client", "run_config", name), raw.history.overridden)
+    if written is not None and (name not in client.run_config or (is_lr_set and not is_tied)):
         return replace(client, run_config=others)
-    if written is not None and order == 0 and client.lr != options[name]:
+    if written is not None and is_tied and client.lr != options[name]:
         text = f"client.run_config.{name} also sets the app's learning rate; remove one of them"
         raise ScenarioError([build_error_at_location(written.location, "client.lr", text)])
     return replace(client, lr=float(options[name]), run_config=others)
-
-
-def _find_last_override(raw: RawScenario, path: tuple[str, ...]) -> int:
-    positions = (index for index, key in enumerate(raw.history.overridden) if is_overridden(path, [key]))
-    return max(positions, default=-1)

@@ -102,11 +102,14 @@ def test_a_schedule_starts_from_the_apps_own_rate(rate, write_app):
     assert read_rates() == [0.25, 0.125, 0.0625]
 
 
-def test_the_latest_setting_of_the_rate_counts():
+def test_an_override_decides_between_the_two_keys_of_the_rate():
+    option = ("client.run_config.learning-rate", 0.3)
     written = from_dict(SCENARIO | {"client": {"app": "./app", "run_config": {"learning-rate": 0.5}}})
     tuned = override(written, [("client.lr", 0.1)])
-    swept = override(tuned, [("client.run_config.learning-rate", 0.3)])
+    swept = from_dict(SCENARIO | {"client": {"app": "./app", "lr": 0.2}}, [option])
     assert [one.client.lr for one in (written, tuned, override(tuned, [("seed", 1)]), swept)] == [0.5, 0.1, 0.1, 0.3]
+    with pytest.raises(fedsim.ScenarioError, match=r"client\.lr"):
+        override(tuned, [option])
 
 
 def test_the_printed_call_gives_the_tuned_model():

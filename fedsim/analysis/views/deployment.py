@@ -22,8 +22,8 @@ _SIMULATED_SECTIONS = ("pooled", "personal", "privacy", "uplink")
 """A ServerApp would train another method without them."""
 _SIMULATED_CLIENT_KEYS = ("lane", "lane_bytes", "kernel", "timeout_s")
 _RATE_NOTE = (
-    "# The clients get their rate as `lr` in the message's config. If yours read it from",
-    "# the run configuration, set it there with `flwr run --run-config`.",
+    "# The clients get their rate as lr in the message's config. If yours read it from",
+    "# the run configuration, set it there: flwr run --run-config",
 )
 _TAGS = ("name", "kind")
 
