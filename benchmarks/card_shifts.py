@@ -50,7 +50,7 @@ def replay_shift(scenario: Scenario) -> float:
 def list_shifts(card: str) -> Iterator[tuple[str, int, float]]:
     """Yield the setting, the seed and the shift of each of FedAvg's final runs."""
     scenarios: dict[tuple[str, int], Scenario] = {}
-    for record in read_records(RESULTS / f"{card}.jsonl").values():
+    for record in read_records(RESULTS / f"{card}.jsonl.xz").values():
         if record.entry != "FedAvg" or record.trial is not None:
             continue
         shift = record.summary.get("label_shift", {}).get("value")

@@ -16,14 +16,14 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from fedsim.analysis.cards.records import RunRecord, read_records
+from fedsim.analysis.cards.records import RunRecord, find_card_records, read_lines, read_records
 from fedsim.study.cards.reproduce import find_paper_reproduction_card, reproduce
 
 
 def repeat(card: str, seed: int | None = None, only: Sequence[str] = ()) -> Iterator[tuple[str, bool]]:
     """Yield a line for each entry and setting, and whether its run repeats. The default seed is the first."""
     path = find_paper_reproduction_card(card)
-    shipped = path.parent / "results" / f"{path.stem}.jsonl"
+    shipped = find_card_records(path)
     records = read_records(shipped)
     finals = [record for record in records.values() if record.trial is None]
     seeds = sorted({record.seed for record in finals})
@@ -37,8 +37,7 @@ def repeat(card: str, seed: int | None = None, only: Sequence[str] = ()) -> Iter
     selected = {*(settings & {*only} or settings), *(entries & {*only} or entries)}
     with TemporaryDirectory() as folder:
         file = Path(folder, "records.jsonl")
-        lines = shipped.read_text("utf-8").splitlines(keepends=True)
-        file.write_text("".join(line for line in lines if json.loads(line)["trial"] is not None), "utf-8")
+        file.write_bytes(b"\n".join(line for line in read_lines(shipped) if json.loads(line)["trial"] is not None))
         result = reproduce(card, only=[f"seed={seed}", *filter(None, selected)], record=file, out=Path(folder, "runs"))
         again = read_records(file)
     for record in finals:

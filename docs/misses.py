@@ -71,7 +71,7 @@ class Measure:
 
     def compute(self) -> float:
         """Return NaN until all runs are recorded. A run that diverged is an error, and must be reported in words."""
-        runs = [run for run in read_records(RECORDS / f"{self.card}.jsonl").values() if run.entry == self.entry]
+        runs = [run for run in read_records(RECORDS / f"{self.card}.jsonl.xz").values() if run.entry == self.entry]
         if len(runs) > self.runs or any(run.exit_code for run in runs):
             raise ValueError(f"{self.card}: {self.entry} has a run that diverged, or more than {self.runs}")
         return float(np.mean([self.statistic(run) for run in runs])) if len(runs) == self.runs else nan
@@ -144,6 +144,6 @@ def format_predictions(block: str) -> str:
 def format_smoothed_first_runs() -> str:
     """Format round 200, since the first runs lack round 20 for round 100, and round 320 for round 300."""
     published = {"fedavg": 50.2, "fedvarp": 50.5, "mifa": 42.4}
-    runs = {run.entry: run for run in read_records(RECORDS / "jhunjhunwala2022-shakespeare.jsonl").values()}
+    runs = {run.entry: run for run in read_records(RECORDS / "jhunjhunwala2022-shakespeare.jsonl.xz").values()}
     rows = [(entry, str(value), f"{_smooth(runs[entry], 200):.1f}") for entry, value in published.items()]
     return join_cells(("round 200", "published", "fedsim, smoothed afterward"), rows, ())

@@ -65,4 +65,4 @@ def _find_round(setting: Setting, label: str, percent: float) -> str:
 
 @cache
 def _read_final_runs(card: str) -> list[RunRecord]:
-    return [run for run in read_records(RECORDS / f"{card}.jsonl").values() if run.trial is None]
+    return [run for run in read_records(RECORDS / f"{card}.jsonl.xz").values() if run.trial is None]

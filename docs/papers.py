@@ -120,7 +120,7 @@ def save_results(folders: Sequence[str]) -> None:
         if name in TASKS:
             draw_differences(read_columns(_read_results(), TASKS), FOLDER / "figures" / "rare-clients.png")
         if name == FEDVARP:
-            records = list_builtin_cards()[name].parent / "results" / f"{name}.jsonl"
+            records = list_builtin_cards()[name].parent / "results" / f"{name}.jsonl.xz"
             draw_curves(result, [records, Path(folder, RECORDS_FILE)], FOLDER / "figures" / f"{name}.png")
         if name in (*FLEETS, SIMULATED):
             draw_gains(read_settings(_read_results()), FOLDER / "figures" / "gain-by-label-shift.png")

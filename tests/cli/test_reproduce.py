@@ -257,7 +257,7 @@ def stand_ins(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypa
 def test_every_card_without_results_loads_in_both_forms() -> None:
     for name, path in list_builtin_cards().items():
         # The test of the shipped results loads the other cards, but Shakespeare only in the recorded edition.
-        if "shakespeare" in name or not (path.parent / f"results/{name}.jsonl").exists():
+        if "shakespeare" in name or not (path.parent / f"results/{name}.jsonl.xz").exists():
             assert load_paper_reproduction_card(name).name == name
 
 
@@ -279,23 +279,25 @@ LARGE_RESULTS = (
 @pytest.mark.parametrize("is_large", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_shipped_results_have_the_protocols_of_their_cards(is_large):
     """Otherwise the pages show stale numbers, and `--add` trains every baseline again."""
-    files = sorted((list_builtin_cards()["rare-clients"].parent / "results").glob("*.jsonl"))
-    files = [file for file in files if (file.stem in LARGE_RESULTS) == is_large]
+    folder = list_builtin_cards()["rare-clients"].parent / "results"
+    assert not [*folder.glob("*.jsonl")], "compress these files with `xz -T1`"
+    files = {file.name.removesuffix(".jsonl.xz"): file for file in sorted(folder.glob("*.jsonl.xz"))}
+    files = {name: file for name, file in files.items() if (name in LARGE_RESULTS) == is_large}
     assert files
-    for file in files:
+    for name, file in files.items():
         records = read_records(file).values()
         assert {len(record.commit) for record in records} == {40}, file.name
-        saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{file.stem}.json").read_text())
+        saved = json.loads((Path(__file__).parents[2] / f"docs/cards/{name}.json").read_text())
         assert sorted(run["protocol"] for run in saved["runs"]) == sorted(record.protocol for record in records)
-        scenario = load_paper_reproduction_card(file.stem, saved["changed"])
-        assert scenario.name == file.stem
+        scenario = load_paper_reproduction_card(name, saved["changed"])
+        assert scenario.name == name
         # A search, and the scenario that it chooses, follow from the recorded trials.
         results = {record.protocol: record.as_result(Path()) for record in records}
         planned = set()
         runs = plan_card(scenario).predict_runs(partial(look_up, results, planned), scenario.card.last)
         planned |= {hash_with_real_files(run) for run in runs if run.trial is None}
         assert set(results) <= planned, file.name
-        if "shakespeare" in file.stem:
+        if "shakespeare" in name:
             year = "1998" if scenario.data.path is None else "1994"
             assert all(year in record.summary["edition"] for record in records), file.name
 
@@ -395,7 +397,7 @@ def test_real_fleet_has_the_benchmarks_task_and_equal_tuning():
 @pytest.mark.usefixtures("stand_ins")
 @pytest.mark.parametrize(("name", "setting"), [("rare-clients", "long absences"), ("real-fleet", "")])
 def test_the_remedies_have_the_task_and_the_rates_that_tuning_chose(name, setting):
-    tuned = read_records(list_builtin_cards()[name].parent / f"results/{name}.jsonl").values()
+    tuned = read_records(list_builtin_cards()[name].parent / f"results/{name}.jsonl.xz").values()
     runs = plan_card(load_paper_reproduction_card(f"{name}-remedies")).list_runs()
     chosen = {
         one.protocol for one in tuned if (one.setting, one.entry, one.trial) == (setting, "FedStale-recent", None)
@@ -407,7 +409,7 @@ def test_the_remedies_have_the_task_and_the_rates_that_tuning_chose(name, settin
 @pytest.mark.usefixtures("stand_ins")
 @pytest.mark.parametrize("name", ["rare-clients-average", "rare-clients-average-daily"])
 def test_averaged_rows_differ_from_the_tuned_ones_only_in_the_average(name):
-    tuned = read_records(list_builtin_cards()[name].parent / "results/rare-clients.jsonl")
+    tuned = read_records(list_builtin_cards()[name].parent / "results/rare-clients.jsonl.xz")
     protocols = {key[:3] for key in tuned}
     runs = plan_card(load_paper_reproduction_card(name)).list_runs()
     assert [run.scenario.server.average_rounds for run in runs].count(100) == 20
@@ -467,7 +469,7 @@ def test_variant_with_other_data_gets_its_own_hash() -> None:
 @pytest.mark.usefixtures("stand_ins")
 @pytest.mark.parametrize("name", ["rare-clients-length", "rare-clients-availability"])
 def test_series_start_from_the_runs_that_tuning_chose(name):
-    tuned = read_records(list_builtin_cards()[name].parent / "results/rare-clients-fashion.jsonl").values()
+    tuned = read_records(list_builtin_cards()[name].parent / "results/rare-clients-fashion.jsonl.xz").values()
     runs = [run for run in plan_card(load_paper_reproduction_card(name)).list_runs() if run.setting == "unequal"]
     assert len(runs) >= 20
     assert set(map(hash_protocol, runs)) <= {record.protocol for record in tuned}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -24,6 +25,13 @@ shorter = {"run": "--set rounds=2", "compare": "--set rounds=2 --set tune.budget
 for _, name, *words in map(str.split, sys.argv[1:]):
     assert main([name, *words, *shorter.get(name, "").split()]) == 0, name
 """
+SHOW_CARD = """
+from fedsim.cli import main
+from fedsim.study.cards.reproduce import find_paper_reproduction_card
+records = find_paper_reproduction_card("hu2024-walk").parent / "results/hu2024-walk.jsonl.xz"
+assert main(["reproduce", "hu2024-walk", "--record", str(records)]) == 0
+"""
+LEFT_OUT = ("docs/cards/", "tests/compat/releases/")
 EXPECTED_FILES = (
     "CHANGELOG.md",
     "LICENSE",
@@ -77,7 +85,14 @@ def test_the_source_distribution_has_scenarios_docs_tests_and_the_changelog(sour
     for folder in ("docs", "scenarios", "tests", "benchmarks", "examples"):
         here = {path.relative_to(source) for path in (source / folder).rglob("*") if path.is_file()}
         tracked = subprocess.run(["git", "ls-files", folder], cwd=ROOT, capture_output=True, text=True, check=True)
-        assert {str(path) for path in here} == set(tracked.stdout.splitlines())
+        assert {str(path) for path in here} == {
+            one for one in tracked.stdout.splitlines() if not one.startswith(LEFT_OUT)
+        }
+
+
+def test_the_tracked_files_take_under_55_megabytes() -> None:
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert sum((ROOT / name).lstat().st_size for name in listed.stdout.split("\0") if name) < 55e6
 
 
 def test_the_metadata_has_the_readme_and_names_no_public_repository(source: Path) -> None:
@@ -105,6 +120,10 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
     assert done.stdout.startswith(f"{tmp_path / 'installed' / 'fedsim' / '__init__.py'}\n")
     assert [*tmp_path.glob("runs/quickstart-*/params.npz")]
     assert [*tmp_path.glob("runs/compare-first-comparison-*/comparison.json")]
+    subprocess.run([sys.executable, "-c", SHOW_CARD], cwd=tmp_path, env=env, capture_output=True, check=True)
+    assert not [*tmp_path.glob("runs/cards/**/summary.json")], "the shipped records replace every run"
+    shown, saved = (tmp_path / "runs/cards/hu2024-walk/card.json", ROOT / "docs/cards/hu2024-walk.json")
+    assert json.loads(shown.read_text())["published"] == json.loads(saved.read_text())["published"] != []
     code = "from fedsim.clients.kernels.native.library import describe_library; print(bool(describe_library()))"
     assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=env, text=True).strip() == str(
         compiler == "cc"

@@ -53,7 +53,9 @@ AXES = {
 def read_card(card):
     """Return the runs by setting and entry, in the order of their seeds."""
     runs = defaultdict(lambda: defaultdict(list))
-    for run in sorted(read_records(ROOT / f"scenarios/cards/results/{card}.jsonl").values(), key=lambda run: run.seed):
+    for run in sorted(
+        read_records(ROOT / f"scenarios/cards/results/{card}.jsonl.xz").values(), key=lambda run: run.seed
+    ):
         runs[run.setting][run.entry].append(run)
     return runs
 

@@ -1,7 +1,9 @@
 """Cards with settings and tuning: their parts and records, and the methods that `--add` adds."""
 
 import json
+import lzma
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -15,11 +17,12 @@ from scipy.stats import ttest_rel
 
 from benchmarks.repeat import _compare, repeat
 from benchmarks.repeat import main as repeat_main
-from fedsim.analysis.cards.records import read_records
+from fedsim.analysis.cards.records import append_record, compact_records, find_card_records, read_records
 from fedsim.analysis.render.latex import render_latex
 from fedsim.analysis.views.card import read_values, stack_for_paper
 from fedsim.analysis.views.table import Table
 from fedsim.cli import main
+from fedsim.core import ScenarioError
 from fedsim.metrics.sinks.console import format_duration
 from fedsim.study.cards.added_methods import add_methods
 from fedsim.study.cards.progress import Progress
@@ -172,7 +175,7 @@ def test_repeating_trains_only_the_selected_runs_that_have_records(shipped, monk
 
 
 def test_a_record_of_a_kernel_with_another_name_is_judged_by_its_results():
-    records = read_records(Path(__file__).parents[2] / "scenarios/cards/results/flamby-heart.jsonl").values()
+    records = read_records(Path(__file__).parents[2] / "scenarios/cards/results/flamby-heart.jsonl.xz").values()
     old, *_ = peers = [record for record in records if record.key[:2] == ("start 42", "fedavg")]
     assert old.kernel.startswith("stack")
     new = replace(old, kernel="dense", summary={**old.summary, "versions": {"fedsim": "later"}})
@@ -193,6 +196,42 @@ def test_parts_merge_into_the_whole_without_their_folders(shipped):
     merged, _ = run(record="parts.jsonl")
     assert len(list_trained()) == 13
     assert merged.tables == shipped.tables
+
+
+def test_compressed_records_continue_and_stand_in_for_plain_ones(shipped):
+    plain, compressed = Path("results/tiny.jsonl"), Path("results/tiny.jsonl.xz")
+    *kept, _ = plain.read_bytes().splitlines(keepends=True)
+    compressed.write_bytes(lzma.compress(b"".join(kept)))
+    plain.unlink()
+    assert find_card_records(Path("tiny.yaml")) == compressed
+    assert run(record=compressed)[0].tables == shipped.tables
+    assert len(list_trained()) == 1
+    text = lzma.decompress(compressed.read_bytes())
+    assert len(text.splitlines()) == 16
+    assert compressed.read_bytes() == lzma.compress(text)
+
+
+def test_each_appended_record_leaves_a_whole_compressed_file(shipped, monkeypatch):
+    records, file = read_records(Path("results/tiny.jsonl")), Path("new/tiny.jsonl.xz")
+    for count, record in enumerate(records.values(), start=1):
+        append_record(file, record)
+        assert len(read_records(file)) == count
+    assert lzma.decompress(file.read_bytes()) == Path("results/tiny.jsonl").read_bytes()
+    before = file.read_bytes()
+    monkeypatch.setattr("os.replace", lambda *_: signal.raise_signal(signal.SIGINT))
+    for write in (partial(append_record, record=record), compact_records):
+        with pytest.raises(KeyboardInterrupt):
+            write(file)
+        assert file.read_bytes() == before
+
+
+@pytest.mark.parametrize("end", [lzma.compress(b"{}")[:-9], b'{"a plain line": "after a compressed one"}\n'])
+def test_a_damaged_compressed_file_is_refused_and_kept(shipped, end):
+    content = lzma.compress(Path("results/tiny.jsonl").read_bytes()) + end
+    Path("mine.jsonl.xz").write_bytes(content)
+    with pytest.raises(ScenarioError, match=r"mine\.jsonl\.xz: is damaged"):
+        run(record="mine.jsonl.xz")
+    assert Path("mine.jsonl.xz").read_bytes() == content
 
 
 def test_tuning_runs_alone_and_shows_its_choices(shipped):

@@ -165,7 +165,7 @@ def test_follow_ups_are_judged_only_when_all_their_runs_are_recorded(monkeypatch
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "docs")
     import misses
 
-    template = next(iter(read_records(misses.RECORDS / "karimireddy2022-mnist.jsonl").values()))
+    template = next(iter(read_records(misses.RECORDS / "karimireddy2022-mnist.jsonl.xz").values()))
     runs = {}
     monkeypatch.setattr(misses, "read_records", lambda _: runs)
     for setting, log in misses.LOGS.items():

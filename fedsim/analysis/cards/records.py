@@ -1,11 +1,13 @@
 """Records of a card's finished runs, which stand in for their folders.
 
-A file of records has one line of JSON per run, so the files of two machines merge by concatenation.
+A file of records has one line of JSON per run, so the files of two machines merge by concatenation. A file named
+`*.xz` is compressed. It may consist of several xz streams, so it too can be appended to and concatenated.
 """
 
 from __future__ import annotations
 
 import json
+import lzma
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import nan
@@ -21,6 +23,7 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
 RECORDS_FILE = "runs.jsonl"
+XZ_MAGIC = b"\xfd7zXZ\x00"
 RECORD_FORMAT = VersionedFormat("record of a run")
 RecordKey = tuple[str, str, str, str]
 """A run's setting, entry, protocol and data."""
@@ -75,10 +78,17 @@ class RunRecord:
         return RunResult(folder, self.status, self.summary, self.exit_code, error, was_reused=True, curves=self.curves)
 
 
+def find_card_records(card_file: Path) -> Path:
+    """Return the file of records that comes with a card: `results/NAME.jsonl.xz`, or else `results/NAME.jsonl`."""
+    plain = card_file.parent / "results" / f"{card_file.stem}.jsonl"
+    compressed = plain.with_suffix(".jsonl.xz")
+    return compressed if compressed.exists() else plain
+
+
 def read_records(path: Path) -> dict[RecordKey, RunRecord]:
     """Return the last record of each run in a file, which may be missing."""
     records = {}
-    for number, line in enumerate(_read_lines(path), start=1):
+    for number, line in enumerate(read_lines(path), start=1):
         if not line.strip():
             continue
         try:
@@ -94,15 +104,53 @@ def read_records(path: Path) -> dict[RecordKey, RunRecord]:
 def append_record(path: Path, record: RunRecord) -> None:
     """Add a line to a file. A kill leaves either the whole line or none of it."""
     line = json.dumps(to_json_types({KEY: RECORD_FORMAT.version, **vars(record)}), separators=(",", ":"))
+    content = _read_bytes(path)
+    is_compressed = content.startswith(XZ_MAGIC) if content else path.suffix == ".xz"
+    if is_compressed:
+        # Compressing the whole file again would take seconds for each run.
+        content += lzma.compress(f"{line}\n".encode())
+    else:
+        content = b"\n".join([*content.splitlines(), line.encode(), b""])
     with reporting_disk_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-        atomic_write(path, b"\n".join([*_read_lines(path), line.encode(), b""]))
+        atomic_write(path, content)
 
 
-def _read_lines(path: Path) -> list[bytes]:
+def compact_records(path: Path) -> None:
+    """Join the streams of a compressed file. That halves its size, and its bytes then depend only on its lines."""
+    parts = _read_parts(path)
+    if len(parts) > 1:
+        atomic_write(path, lzma.compress(b"".join(parts)))
+
+
+def read_lines(path: Path) -> list[bytes]:
+    """Return the lines of a file of records, compressed or not."""
+    return b"".join(_read_parts(path)).splitlines()
+
+
+def _read_parts(path: Path) -> list[bytes]:
+    content = _read_bytes(path)
+    if not content.startswith(XZ_MAGIC):
+        return [content]
+    damaged = ScenarioError(f"{path}: is damaged; `xz -dc {path} > saved.jsonl` saves the runs before the damage")
+    parts = []
+    # `lzma.decompress` would drop a damaged stream, and all after it, in silence.
+    while content:
+        stream = lzma.LZMADecompressor()
+        try:
+            parts.append(stream.decompress(content))
+        except lzma.LZMAError as error:
+            raise damaged from error
+        if not stream.eof:
+            raise damaged
+        content = stream.unused_data
+    return parts
+
+
+def _read_bytes(path: Path) -> bytes:
     try:
-        return path.read_bytes().splitlines()
+        return path.read_bytes()
     except FileNotFoundError:
-        return []
+        return b""
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror}") from error

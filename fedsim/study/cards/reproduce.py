@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any
 
 from fedsim.analysis.cards.files import read_card_json, write_paper_reproduction_files
+from fedsim.analysis.cards.records import compact_records, find_card_records
 from fedsim.analysis.cards.result import PaperReproductionResult
 from fedsim.analysis.comparison import Comparison
 from fedsim.analysis.comparison_files import REPORT_LIBRARIES
@@ -251,10 +252,11 @@ def reproduce(
     out : the output folder. The default is `runs/cards/NAME`.
     overwrite, parallel, signals, on_result, on_progress : the execution options, as in `compare`.
     add, tune : methods to add, and the grid of their own options as `KEY=VALUE,...`. The card's entries are then read
-        from `results/NAME.jsonl` beside the card, where the protocol and the data are the same.
+        from `results/NAME.jsonl` or `.jsonl.xz` beside the card, where the protocol and the data are the same.
     only : the entries, settings and seeds (`seed=2`) to train, or `tuning` for the trials alone. The others count if
         they have finished before.
-    record : a file to which each finished run is added. The runs in it are not trained again.
+    record : a file to which each finished run is added. The runs in it are not trained again. If its name ends
+        in `.xz`, it is compressed.
     baseline : the entry that the others are compared with. The default is the card's.
 
     Raises
@@ -273,7 +275,7 @@ def reproduce(
     default_name = f"{path.stem}-quick" if quick else path.stem
     folder = Path("runs", "cards", default_name) if out is None else resolve_path(out)
     file = None if record is None else resolve_path(record)
-    shipped = path.parent / "results" / f"{path.stem}.jsonl" if added and not overwrite else None
+    shipped = find_card_records(path) if added and not overwrite else None
     search = find_recorded_search(filter(None, [file, shipped]))
     study = plan_card(scenario, seeds, added=added, tune=tune, overrides=overrides, search=search, baseline=baseline)
     if added and is_held_out_score(card.shown_columns[0]):
@@ -311,6 +313,8 @@ def reproduce(
         )
         with journal.progress.reporting():
             comparisons = run_comparison(study, runner, card.last, card.metrics, on_result)
+        if file is not None:
+            compact_records(file)
         keep_recorded_runs(folder, journal.recalled if added else ())
         if card.tuned_in is not None:
             names = {name for part in study.parts for label, name in part.names.items() if label not in added}
