@@ -1,15 +1,23 @@
-"""Add the native library and the commit to the package. Everything else is declared in pyproject.toml."""
+"""Find the packages, and add the native library and the commit. Everything else is declared in pyproject.toml."""
 
 import runpy
 from pathlib import Path
 
-from setuptools import Distribution, setup
+from setuptools import Distribution, find_packages, setup
 from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
 NATIVE = Path("clients", "kernels", "native")
+
+
+def list_packages() -> list[str]:
+    """Search each folder of `package-dir`. A source distribution lacks the links that lead to them from `fedsim`."""
+    import tomllib  # Python 3.10 lacks it, and must get as far as the message that it is too old.
+
+    folders = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-dir"]
+    return sorted({*folders, *(f"{top}.{name}" for top, folder in folders.items() for name in find_packages(folder))})
 
 
 def write_commit(root: str) -> None:
@@ -66,6 +74,7 @@ if reason := runpy.run_path("fedsim/supported.py")["unsupported_reason"]():
     raise SystemExit(reason)
 
 setup(
+    packages=list_packages(),
     distclass=BinaryDistribution,
     cmdclass={
         "build_ext": BuildLibrary,

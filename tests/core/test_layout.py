@@ -1,9 +1,8 @@
-"""The package layout: no import cycles, and every package is in the wheel."""
+"""The package layout: no import cycles."""
 
 from __future__ import annotations
 
 import ast
-import tomllib
 from collections.abc import Iterator, Mapping
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -55,8 +54,3 @@ def test_there_are_no_import_cycles() -> None:
     # The one step upward, as in pyproject.toml: every command can read a stored run's scenario.yaml.
     imports["fedsim.scenario.base_files"] -= {"fedsim.run_folder.metadata", "fedsim.run_folder.migrations.steps"}
     assert len([*TopologicalSorter(imports).static_order()]) == len(modules)
-
-
-def test_every_package_is_in_the_wheel() -> None:
-    listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["packages"]
-    assert listed == sorted(name for name, path in _files().items() if path.name == "__init__.py")
