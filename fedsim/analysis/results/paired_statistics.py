@@ -138,16 +138,14 @@ def paired_difference(values: Values, baseline: Values, level: float = CONFIDENC
 
 
 def _compute_t_test_p_value(differences: npt.NDArray[np.float64]) -> float:
-    from scipy.special import stdtr
+    from scipy.stats import ttest_1samp
 
-    count = len(differences)
-    if count < 2:
+    if len(differences) < 2:
         return nan
     mean = float(differences.mean())
-    spread = float(differences.std(ddof=1))
-    if spread <= ROUNDING * abs(mean):
+    if differences.std(ddof=1) <= ROUNDING * abs(mean):
         return 1.0 if mean == 0 else nan
-    return float(2 * stdtr(count - 1, -abs(mean) / (spread / sqrt(count))))
+    return float(ttest_1samp(differences, 0).pvalue)
 
 
 def adjust_p_values_by_holm(p_values: Sequence[float]) -> list[float]:

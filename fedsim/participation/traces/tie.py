@@ -30,14 +30,14 @@ def tie_devices(
 ) -> AvailabilityTraceProcess:
     """Return a randomly assigned trace with the same devices and copies, handed to other clients."""
     from scipy.special import ndtri
+    from scipy.stats import rankdata
 
     count = world.num_clients
     by_time_online = np.lexsort((trace.shifts_s, trace.devices, trace.compute_shares()))
     noise = np.empty(count)
     noise[by_time_online] = ndtri((np.arange(count) + 0.5) / count)
     # Clients with equal scores share their mean rank, so only chance orders them.
-    _, places, repeats = np.unique(score_clients(world, rare_classes), return_inverse=True, return_counts=True)
-    z = ndtri((np.cumsum(repeats) - repeats / 2) / count)[places]
+    z = ndtri((rankdata(score_clients(world, rare_classes)) - 0.5) / count)
     taken = np.empty(count, np.int64)
     taken[np.lexsort((noise, tie * z + sqrt(1 - tie**2) * noise))] = by_time_online
     return replace(
