@@ -97,6 +97,7 @@ FACTS: Mapping[Fact, str] = {
 }
 """The conditions under which a metric is reported (`Metric.when`), with their descriptions for the reference."""
 
+OWN_EXAMPLES = "each client's own examples"
 CLIENT_STATISTICS: Mapping[str, str] = {
     "mean": "mean over clients",
     "sd": "standard deviation over clients",
@@ -277,7 +278,7 @@ def _define_client_summary_metrics(
     subgroups = []
     for fact, prefix, model, title_format in kinds:
         base_name = f"{prefix}_{name}"
-        text = f"{name} of {model} on each client's own examples"
+        text = f"{name} of {model} on {OWN_EXAMPLES}"
         title = title_format.format(name.replace("_", " "))
         define = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
         define = partial(define, shown_in=DETAIL, model="global" if fact == "own" else "personal")

@@ -207,7 +207,7 @@ def build_main_table(
     first = next(run for run in runs.runs if run.row.run == ids[0])
     percent = any(is_shown_in_percent(runs, metric) for metric in metrics)
     options = TableOptions(metrics=metrics, spread=spread, percent=percent, rank=rank, baseline=first.name_method())
-    main = build_table(runs, replace(options, follows_study=True, are_trials=are_trials))
+    main = build_table(runs, replace(options, follows_study=True, marks_exploding=False, are_trials=are_trials))
     view = tabulate(main)
     table = render_json(view) | {name: FORMATS[name](main) for name in ("latex", "markdown", "csv")}
     table |= {"column_keys": main.column_keys, "tuning": None}

@@ -1,6 +1,7 @@
 """A table keeps different experiments apart, and names what differs between its rows."""
 
 import json
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -8,9 +9,12 @@ from pathlib import Path
 import pytest
 
 import fedsim
+from fedsim.analysis.results.run_set import RunSet
+from fedsim.analysis.views.dashboard import Drawing
 from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunEnded
-from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES
+from fedsim.metrics.client_scores import ON_TRAINING_EXAMPLES, SHARED_TEST_SET
+from fedsim.service.pages import build_run_page
 from fedsim.store.database import Store
 from tests.service.conftest import run_started
 from tests.views.studies import BASE, study
@@ -120,3 +124,27 @@ def test_a_figure_and_the_list_say_what_a_table_says(tmp_path, monkeypatch, caps
     assert "client.lr" in caption
     assert main(["runs"]) == 0
     assert capsys.readouterr().out.count("exploding") == 1
+    for has_database in (True, False):
+        table = fedsim.table(["runs/plain", "runs/other"], columns=[])
+        assert table["test_accuracy", "note"].to_dict() == {"FedAvg": "", "FedVARP": "1/1 exploding"}
+        assert any(note.startswith("exploding") for note in table.attrs["notes"])
+        if has_database:
+            Path("runs/fedsim.db").unlink()
+
+
+def test_a_heading_names_the_section_that_a_run_lacks(capsys):
+    plain = {"strategy": {"name": "fedavg"}}
+    store_runs(plain, plain | {"privacy": {"kind": "central"}})
+    assert main(["table", "fedsim.db"]) == 0
+    assert re.search("privacy = none.*central|central.*privacy = none", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize(("own", "data"), [(None, SHARED_TEST_SET), (0.2, "each client's own examples")])
+def test_the_page_of_local_training_says_on_which_data_it_is_scored(own, data):
+    scenario = {"name": "s", "rounds": 2, "model": "linear", "compare": ["fedavg", "local"]}
+    scenario["data"] = {"dataset": "digits", "clients": 2, "test_per_client": own}
+    fedsim.compare(scenario, seeds=1, parallel=1, out="runs/study")
+    with Store("runs/fedsim.db") as store:
+        (local,) = (run.row.run for run in RunSet(store, store.runs()).runs if run.reference)
+        (chart, *_) = build_run_page(store, local, Drawing("round"), ["personal_accuracy_mean"])["charts"]
+    assert f"on {data}:" in chart["caption"]

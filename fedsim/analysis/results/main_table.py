@@ -44,6 +44,7 @@ from fedsim.analysis.results.run_set import (
     pick_run_per_seed,
 )
 from fedsim.analysis.results.target import OWN_LEVEL, is_within
+from fedsim.analysis.results.troubles import EXPLOSION, count_exploding
 from fedsim.analysis.results.variance import is_estimate
 from fedsim.analysis.results.x_axis import TIME_AXIS
 from fedsim.core import ScenarioError
@@ -84,6 +85,8 @@ class TableOptions:
     """Whether final values average as many evaluations as their study did."""
     are_trials: bool = False
     """Whether the runs are trials of tuning, which gives more seeds to the better ones."""
+    marks_exploding: bool = True
+    """Whether cells count their exploding runs, for which every run's loss must be read."""
 
     def __post_init__(self) -> None:
         if self.spread not in get_args(Spread):
@@ -122,6 +125,8 @@ class Cell:
     """As in `RunSet.list_marks`."""
     own_marks: Sequence[str] = ()
     """As in `RunSet.list_own_marks`."""
+    exploding: int = 0
+    """The number of runs whose test loss has exploded. They are in the mean."""
     decision: Decision | None = None
     """Against the baseline."""
 
@@ -227,6 +232,8 @@ def build_table(runs: RunSet, options: TableOptions) -> MainTable:
             cell.marks = runs.list_marks(column.measure.cost or column.measure.metric, members)
             if column.measure.cost is None:
                 cell.own_marks = runs.list_own_marks(column.measure.metric, members)
+            if options.marks_exploding and not column.is_extra:
+                cell.exploding = count_exploding(runs, members)
             if options.are_trials and cell.samples:
                 cell.expected = len(cell.samples)
                 cell.own_marks = [*cell.own_marks, count_noun(cell.expected, "seed")]
@@ -519,5 +526,7 @@ def _describe_table(table: MainTable, seeds: int, baseline: str) -> Iterator[str
         yield ">: a lower bound, in which a run that missed the target counts with its last round."
     if any(cell.values and len(cell.values) < cell.expected for cell in cells):
         yield "A mean leaves out the runs that diverged, failed or are missing."
+    if any(cell.exploding for cell in cells):
+        yield f"exploding: the test loss ended at over {EXPLOSION} times its first value. Such a run is in the mean."
     for data in dict.fromkeys(cell.stand_in for cell in cells if cell.stand_in):
         yield f"†: the mean over the clients' own models, evaluated on {data}."

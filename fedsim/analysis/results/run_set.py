@@ -50,7 +50,7 @@ from fedsim.metrics.doubts import (
 )
 from fedsim.metrics.main_metric import ON_TRAINING, add_planned_score, choose_main_metric, mark_training_score
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
-from fedsim.metrics.metric import Metric
+from fedsim.metrics.metric import OWN_EXAMPLES, Metric
 from fedsim.metrics.missing_tenths import explain_missing_tenth
 from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.sampling_summary import get_section
@@ -335,7 +335,11 @@ def format_key_value(key: str, value: str) -> str:
 
     >>> format_key_value("data.partition.alpha", "0.1"), format_key_value("data.dataset", "digits")
     ('α = 0.1', 'digits')
+    >>> format_key_value("privacy.kind", "none")
+    'privacy = none'
     """
+    if value == NO_VALUE and key.endswith((".kind", ".name", ".method", ".how")):
+        return f"{shorten_key(key.rpartition('.')[0])} = {value}"
     is_name = value[:1].isalpha() and value not in ("true", "false", NO_VALUE)
     return value if is_name or key in (METHOD, "name") else f"{shorten_key(key)} = {value}"
 
@@ -658,7 +662,15 @@ class RunSet:
             declaration = replace(declaration, better=None)
         if metric.startswith(("test_", "latest_test_")) and self._are_scored_on_validation_data:
             declaration = replace(declaration, title=re.sub(r"\btest\b", "validation", declaration.display_name))
+        if OWN_EXAMPLES in declaration.meaning and self._score_clients_on_test_set:
+            declaration = replace(declaration, meaning=declaration.meaning.replace(OWN_EXAMPLES, SHARED_TEST_SET))
         return self.mark_if_unreliable(metric, declaration)
+
+    @cached_property
+    def _score_clients_on_test_set(self) -> bool:
+        """Whether the clients' models are scored on the whole test set, as under the reference `local`."""
+        scored = [run for run in self.runs if run.get_value("evaluate.clients")]
+        return bool(scored) and all(run.get_value("evaluate.shared_test") == "true" for run in scored)
 
     @cached_property
     def _are_scored_on_validation_data(self) -> bool:

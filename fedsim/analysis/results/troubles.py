@@ -45,6 +45,18 @@ def find_troubles(store: Store, runs: Iterable[RecordedRun], stored: Iterable[Re
     return {run: trouble for run, trouble in troubles.items() if trouble}
 
 
+def count_exploding(runs: RunSet, members: Iterable[RecordedRun]) -> int:
+    """Return how many of some finished runs are "exploding". Unlike `find_troubles`, this needs no database."""
+    curves = runs.read_curves([_LOSS])
+    scored = (run for run in members if run.succeeded and run.choose_metric(_LOSS) == _LOSS)
+    losses = (curves.get((run.row.run, _LOSS)) for run in scored)
+    return sum(_has_exploded(find_ends(loss, "final", 1, is_higher=False)) for loss in losses if loss and len(loss[0]))
+
+
+def _has_exploded(loss: Ends) -> bool:
+    return bool(loss.after > EXPLOSION * loss.before > 0)
+
+
 def _identify(run: RecordedRun) -> Hashable:
     # The seeds of a trial are for tuning to judge.
     if run.entry is None and run.get_value("validation"):
@@ -76,7 +88,7 @@ def _judge_loss(store: Store, run: RecordedRun) -> Trouble | None:
     if loss is None or not loss.after >= STALL * loss.before > 0:
         return None
     change = f"from {loss.before:.3g} to {loss.after:.3g}"
-    if loss.after > EXPLOSION * loss.before:
+    if _has_exploded(loss):
         return Trouble("exploding", f"the loss has grown {change}")
     if run.row.round < MIN_ROUNDS:
         return None

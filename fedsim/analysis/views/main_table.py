@@ -43,6 +43,8 @@ def describe_problems(cell: Cell) -> str:
     notes = [f"{count}/{cell.expected} {problem}" for problem, count in problems.items() if problem != UNREACHED]
     if problems[UNREACHED]:
         notes.insert(0, f"{len(cell.values) - problems[UNREACHED]}/{cell.expected} reached")
+    if cell.exploding:
+        notes.append(f"{cell.exploding}/{cell.expected} exploding")
     return ", ".join(notes)
 
 

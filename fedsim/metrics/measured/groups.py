@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import RESULT, Metric, define_multi_valued_metric
+from fedsim.metrics.metric import OWN_EXAMPLES, RESULT, Metric, define_multi_valued_metric
 from fedsim.task import TaskMetric
 from fedsim.task.metrics.accuracy import Accuracy
 
@@ -16,7 +16,7 @@ def define_group_scores(metric: TaskMetric) -> tuple[Metric, ...]:
         define_multi_valued_metric(
             f"{PREFIX_BY_MODEL_KIND[kind]}_{metric.name}",
             metric.unit,
-            f"{metric.name} of the {model} model on each client's own examples: mean over the clients of a group",
+            f"{metric.name} of the {model} model on {OWN_EXAMPLES}: mean over the clients of a group",
             metric.better,
             ("groups", "own") if kind == "client" else ("groups", "personal"),
             signed=metric.can_be_negative,
