@@ -174,3 +174,4 @@ nav:
       - The benchmark of rare clients: cards/benchmark.md
       - Published numbers: cards/published-numbers.md
       - Smaller experiments: cards/smaller-experiments.md
+      - Claims per card: cards/claims.md

@@ -69,8 +69,7 @@ def format_overview(results: Sequence[Mapping[str, Any]]) -> str:
         counts = [verdicts.count(verdict) for verdict in VERDICTS]
         cells = map(str, [*counts, len(verdicts) - sum(counts)])
         name = result["card"]
-        # The ID keeps addresses such as paper-reproductions.html#real-fleet working.
-        rows.append((f'<a id="{name}"></a>[{name}](../{REPORTS}/{name}.md)', *cells))
+        rows.append((f"[{name}](reports/{name}.md)", *cells))
     return join_cells(("card", "hold", "fail", "undecided"), rows)
 
 

@@ -84,7 +84,7 @@ MATCHES = ("met", "within")
 MARKED_PAGES = (
     "explanation/published-numbers.md",
     "explanation/rare-clients.md",
-    "reference/paper-reproductions.md",
+    "../scenarios/cards/claims.md",
     "../scenarios/cards/benchmark.md",
     "../scenarios/cards/published-numbers.md",
     "../README.md",

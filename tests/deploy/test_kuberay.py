@@ -1,6 +1,5 @@
-"""The manual's KubeRay job fits the image."""
+"""The KubeRay job fits the image."""
 
-import re
 from pathlib import Path
 
 import yaml
@@ -9,8 +8,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_the_job_names_the_images_ray_version_so_that_its_probes_need_no_wget():
-    blocks = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/how-to/clusters.md").read_text(), re.DOTALL)
-    (job,) = (yaml.safe_load(block) for block in blocks if "RayJob" in block)
+    job = yaml.safe_load((ROOT / "deploy/kuberay.yaml").read_text())
     version = job["spec"]["rayClusterSpec"]["rayVersion"]
     assert f"ray=={version}" in (ROOT / "deploy/constraints.txt").read_text().split()
     assert [int(part) for part in version.split(".")] >= [2, 53]

@@ -34,11 +34,11 @@ def test_addresses_of_merged_pages_redirect(site: Path) -> None:
 
 @pytest.mark.slow
 def test_the_address_of_each_card_leads_to_its_report(site: Path) -> None:
-    overview = (site / "reference/paper-reproductions.html").read_text()
-    links = dict(re.findall(r'<a id="([\w-]+)"></a><a href="(.*?)"', overview))
+    overview = (site / "cards/claims.html").read_text()
+    links = {name: address for address, name in re.findall(r'<td><a href="(reports/.*?)">([\w-]+)</a>', overview)}
     assert set(links) == {path.stem for path in ROOT.glob("docs/cards/*.json")}
     for name, address in links.items():
-        assert f"fedsim reproduce {name}" in (site / "reference" / address).read_text()
+        assert f"fedsim reproduce {name}" in (site / "cards" / address).read_text()
 
 
 @pytest.mark.browser
