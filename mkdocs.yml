@@ -159,6 +159,7 @@ nav:
       - reference/python-api.md
       - reference/paper-reproductions.md
       - reference/limits.md
+      - reference/needs.md
       - Exact rules:
           - Table formats: reference/table-formats.md
           - Traces: reference/traces.md

@@ -24,7 +24,7 @@ from tests.task.imbalanced import make_payments
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-PATTERNS = ("*.md", "examples/*/README.md", "docs/**/*.md", "scenarios/cards/**/*.md")
+PATTERNS = ("*.md", "fedsim/README.md", "examples/*/README.md", "docs/**/*.md", "scenarios/cards/**/*.md")
 PAGES = sorted(page for pattern in PATTERNS for page in ROOT.glob(pattern))
 
 
@@ -145,7 +145,7 @@ def test_example_strategy_also_works_as_a_built_in(strategy_folder: Path) -> Non
 
 
 def test_example_metric_gets_a_column_in_rounds_csv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = read_code_blocks(DOCS / "explanation/architecture.md", "py")
+    (code,) = read_code_blocks(ROOT / "fedsim/README.md", "py")
     (tmp_path / "reply_rate.py").write_text(code)
     scenario = {"name": "page", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with monkeypatch.context() as patched:

@@ -6,7 +6,12 @@ privilege. Each batch comes from the first stage that has something left to try:
 1. Walk along the first rate in factors of 4, until the best point has a tried point on both sides.
 2. Try the leader's near neighbors, first those beside the best of the other points.
 3. Give one more seed to the leader and to the points that trail it by less than a standard error.
-4. Look further along the leader's ridge, and then around the runners-up.
+4. Look further along the leader's ridge, with one rate divided by 4 and the other multiplied by 4, and then around the
+   runners-up.
+
+A score is fitted as the sum of a point's mean, a seed's effect and noise, which a second seed of the best three points
+measures. As long as no trial learns, the search tries client rates up to 256 times smaller and larger, and then server
+rates.
 
 The budget only ends this sequence, so a larger budget repeats no run. No threshold depends on the unit of the scores.
 
