@@ -19,13 +19,12 @@ normalization is an explicit option.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar, Literal
 
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.config.key_aliases import accept_keyword_aliases
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse_probability import (
     Cutoff,
@@ -57,12 +56,12 @@ class FedAvg(Rule[InverseProbabilities]):
     """Divide by the participants' weight, divide by the weight of all clients, or scale each update by 1/p_i."""
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
-    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    cutoff: Cutoff = None
     """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
     is then 50 by default, and null means no bound."""
-    server_noise: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
+    server_noise: Annotated[float, Ge(0)] = 0.0
     """Noise multiplier: the standard deviation of Gaussian noise on the sum of updates, divided by its sensitivity."""
-    dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    dp_delta: Annotated[float, Gt(0), Lt(1)] | None = None
     """The delta of client-level (epsilon, delta) differential privacy. If set, the run reports `dp_epsilon`."""
 
     @property

@@ -30,13 +30,12 @@ authors' code, set `probabilities: estimated`, `cutoff: null`, `weights: example
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import (
     Cohort,
     Diagnostics,
@@ -93,11 +92,11 @@ class FedStale(Rule[FedStaleState]):
     name: Literal["fedstale"] = "fedstale"
     beta: Annotated[float, Ge(0)] | Literal["auto", "per_client"] = 0.5
     """The weight of stale updates: beta h_i is subtracted from each fresh update, and beta H is added. May exceed 1."""
-    beta_max: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    beta_max: Annotated[float, Gt(0)] | None = None
     """The upper limit for `beta: auto` and `beta: per_client`; null means 1. May exceed 1."""
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
-    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    cutoff: Cutoff = None
     """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
     is then 50 by default, and null means no bound."""
     on_empty: Literal["apply", "skip"] = "apply"

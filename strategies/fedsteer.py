@@ -29,14 +29,13 @@ It neither bounds an estimated 1/p_i nor rescales Q if the learning rate changes
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core import EnvironmentInfo
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.core.errors import raise_first_problem
 from fedsim.strategies import inverse_probability
@@ -97,7 +96,7 @@ class FedSteer(Rule[FedSteerState]):
     """Refit the participants' coefficients before the step, like the authors' code, or after it, which is unbiased."""
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
-    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    cutoff: Cutoff = None
     """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
     is then 50 by default, and null means no bound."""
 

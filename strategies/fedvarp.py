@@ -25,13 +25,12 @@ not divided by these numbers.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 
 from fedsim.core.config.key_aliases import accept_keyword_aliases
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, SumRequest, Sums, Vector
 from fedsim.strategies.fedstale import FedStaleState
 from fedsim.strategies.inverse_probability import (
@@ -66,7 +65,7 @@ class FedVARP(Rule[FedStaleState]):
     """Divide by the number of participants as in the paper, or scale by 1/p_i, which is unbiased."""
     probabilities: Probabilities = "known"
     """The source of p_i for `normalise: inverse_probability`."""
-    cutoff: Cutoff = field(default=None, metadata=ADDED_LATER)
+    cutoff: Cutoff = None
     """With `probabilities: estimated`, the longest interval that is counted (FedAU's K), and so the largest 1/p_i. It
     is then 50 by default, and null means no bound."""
     on_empty: Literal["apply", "skip"] = "apply"

@@ -66,7 +66,6 @@ from annotated_types import Ge, Gt, Le
 
 from fedsim.core import ClientHooks, EnvironmentInfo, PeerRule, ScenarioError
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.serialization import ADDED_LATER, UNHASHED
 from fedsim.core.contracts import Ids, Vector
 from fedsim.graphs.graph import Graph, has_one_way_edge, mark_clients
 from fedsim.graphs.plugin import GossipTopology
@@ -238,23 +237,23 @@ class Gossip(TracksExplicitKeys, PeerRule):
     track_variance: bool = True
     """Whether to measure variances and correction factors in every round. With `correction: variance` it costs little.
     """
-    consensus_lr: Annotated[float, Gt(0), Le(1)] = field(default=1.0, metadata=ADDED_LATER)
+    consensus_lr: Annotated[float, Gt(0), Le(1)] = 1.0
     """A factor for the neighbors' mixing weights. A lossy codec other than `float16` and `log` requires it, and it
     must then be small, such as 0.2 for top-10 %."""
-    tracking: bool = field(default=False, metadata=ADDED_LATER)
+    tracking: bool = False
     """Whether clients correct their drift by gradient tracking (K-GT), which doubles the vectors in a message."""
-    rejoin: Literal["keep", "pull"] = field(default="keep", metadata=ADDED_LATER)
+    rejoin: Literal["keep", "pull"] = "keep"
     """Whether a returning client keeps its model, or first copies that of its most trained neighbor."""
-    balance: Literal["none", "intervals"] = field(default="none", metadata=ADDED_LATER)
+    balance: Literal["none", "intervals"] = "none"
     """Whether each merged model is weighted by its sender's mean interval between participations, as in FedAU."""
-    cutoff: Annotated[int, Ge(1)] | None = field(default=50, metadata=ADDED_LATER)
+    cutoff: Annotated[int, Ge(1)] | None = 50
     """The longest interval that `balance: intervals` counts; null means no cutoff."""
-    mean_of: Literal["all", "active"] = field(default="active", metadata={**ADDED_LATER, UNHASHED: "all"})
+    mean_of: Literal["all", "active"] = "active"
     """Whose models count in the mean model, the `node_*` metrics and `consensus_distance`. `active` counts the clients
     that have trained and have not left for good, or all while there is none. A client has left for good once its
     group's `leaves_at` is reached, after its last period in a trace that does not repeat, or when it has spent its
     privacy budget."""
-    average: AnyAverage = field(default=WEIGHTED_MEAN, metadata=ADDED_LATER)
+    average: AnyAverage = WEIGHTED_MEAN
     """What turns a client's models into one before the correction: `mean`, or your function of (models, weights)."""
 
     _has_preset = False

@@ -23,7 +23,6 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from fedsim.core import Strategy
-from fedsim.core.config.serialization import ADDED_LATER
 
 Option = bool | int | float | str
 
@@ -73,7 +72,7 @@ class StockFlowerStrategy(Strategy):
     """Class name in `flwr.serverapp.strategy`, e.g. FedAdam or Krum."""
     options: Mapping[str, Option] = field(default_factory=dict)
     """Keyword arguments of that class, e.g. {eta: 0.1}."""
-    inner: WrappedFlowerStrategy | None = field(default=None, metadata=ADDED_LATER)
+    inner: WrappedFlowerStrategy | None = None
     """The strategy inside a wrapper (one of the four DifferentialPrivacy classes). The default is FedAvg."""
 
     @staticmethod

@@ -36,7 +36,6 @@ from fedsim.core.client_hooks import ClientInstructions as ClientInstructions
 from fedsim.core.client_names import ClientNames
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.draw import Draw
 from fedsim.core.local_training import LocalTrainingConfig
@@ -503,13 +502,13 @@ class Rule(TracksExplicitKeys, Strategy[StateT], ClientHooks, ABC):
     server_lr: Annotated[float, Ge(0)] = 1.0
     """Server learning rate: the server adds server_lr * update to the parameters. The default is that of
     `server_optimizer`: 0.01 for adam, yogi and adabelief, 0.02 for lamb, 0.1 for adagrad, and otherwise 1."""
-    server_schedule: AnySchedule | None = field(default=None, metadata=ADDED_LATER)
+    server_schedule: AnySchedule | None = None
     """Schedule for server_lr over the rounds. The default is a constant rate."""
     server_optimizer: ServerOptimizer | None = None
     """Server optimizer, such as adam, that transforms the aggregated update. The default applies it unchanged."""
-    server_weight_decay: Annotated[float, Ge(0), Lt(1)] = field(default=0.0, metadata=ADDED_LATER)
+    server_weight_decay: Annotated[float, Ge(0), Lt(1)] = 0.0
     """Decoupled weight decay on the server: x <- x + rate * (update - server_weight_decay * x)."""
-    correction: AnyCorrection | None = field(default=None, metadata=ADDED_LATER)
+    correction: AnyCorrection | None = None
     """Client drift correction during local training, such as scaffold. The default is none."""
 
     def __post_init__(self) -> None:

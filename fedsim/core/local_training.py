@@ -15,7 +15,6 @@ from fedsim.core.client_hooks import BUILT_IN, AnyClientHooks, ClientHooks
 from fedsim.core.config.catalog import create_lazy_catalog
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.flower_project import Value, read_flower_project
 from fedsim.core.objective import AnyObjective
 from fedsim.core.schedule import AnySchedule
@@ -83,62 +82,62 @@ class LocalTrainingConfig(TracksExplicitKeys):
     """
     lane_bytes: Annotated[int, Ge(1)] | None = None
     """Memory budget in bytes for `lane: auto`. The default depends only on the device type."""
-    kernel: Literal["auto", "native", "torch", "graphs"] = field(default="auto", metadata=ADDED_LATER)
+    kernel: Literal["auto", "native", "torch", "graphs"] = "auto"
     """What computes local training and evaluation: `native` is fedsim's C library for CPUs, `torch` is PyTorch, and
     `graphs` is PyTorch with [CUDA graphs](how-to/gpus.md#train-many-clients-at-once). `auto` takes the faster of the
     first two that can run the model. They differ only in rounding.
     """
     timeout_s: Annotated[float, Gt(0)] | None = None
     """Time limit in seconds for one client's training. A client that exceeds it counts as failed."""
-    optimizer: str = field(default="sgd", metadata=ADDED_LATER)
+    optimizer: str = "sgd"
     """The local optimizer: sgd, adam, adamw or adagrad, computed as in torch.optim. Its state is reset every round,
     except in gossip, where each client keeps it.
     """
-    nesterov: bool = field(default=False, metadata=ADDED_LATER)
+    nesterov: bool = False
     """Use Nesterov momentum with sgd."""
-    betas: tuple[Beta, Beta] | None = field(default=None, metadata=ADDED_LATER)
+    betas: tuple[Beta, Beta] | None = None
     """Decay rates of the two moment estimates of adam and adamw. The default is [0.9, 0.999]."""
-    eps: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    eps: Annotated[float, Gt(0)] | None = None
     """Added to the denominator for stability. The default is 1e-8 for adam and adamw, and 1e-10 for adagrad."""
-    clip_norm: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    clip_norm: Annotated[float, Gt(0)] | None = None
     """Clip each step's gradient to this L2 norm over all parameters. The clipped gradient includes FedProx's term, but
     not weight decay.
     """
-    clip_update: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    clip_update: Annotated[float, Gt(0)] | None = None
     """Clip each client's update to this L2 norm over all parameters. Aggregation, stored updates and control variates
     all use the clipped update, so this bounds a client's effect on a sum in which it has weight 1.
     """
-    schedule: AnySchedule | None = field(default=None, metadata=ADDED_LATER)
+    schedule: AnySchedule | None = None
     """Learning rate schedule, starting from `lr`. It advances by round, or by local step within each round."""
-    work: AnyTrainingMethod = field(default_factory=BuiltInTraining, hash=False, metadata=ADDED_LATER)
+    work: AnyTrainingMethod = field(default_factory=BuiltInTraining, hash=False)
     """The local training method: `sgd`; `zeroth_order`, which sends a few scalars instead of a vector; or a custom
     class, `./work.py:Name`, given alone or as a mapping with its options.
     """
-    samples: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    samples: Annotated[int, Ge(1)] | None = None
     """Number of random directions that zeroth_order evaluates per round. The default is 8."""
-    epsilon: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    epsilon: Annotated[float, Gt(0)] | None = None
     """Size of zeroth_order's perturbation along each direction, forward and backward. The default is 0.001."""
-    app: InputPath | None = field(default=None, metadata=ADDED_LATER)
+    app: InputPath | None = None
     """Folder of a Flower app whose unchanged ClientApp does the training and loads its own data. It receives the
     model's `state_dict` as `arrays`, the client id as `partition-id`, and the number of clients as `num-partitions`.
     """
-    run_config: Mapping[str, Value] = field(default_factory=dict, hash=False, metadata=ADDED_LATER)
+    run_config: Mapping[str, Value] = field(default_factory=dict, hash=False)
     """Overrides for the Flower app's options, as with `flwr run --run-config`."""
-    train_config: Mapping[str, Value] = field(default_factory=dict, hash=False, metadata=ADDED_LATER)
+    train_config: Mapping[str, Value] = field(default_factory=dict, hash=False)
     """Values that the Flower app receives in `config`, in addition to `server-round` and the round's rate `lr`."""
-    sizes: Literal["replies", "data"] = field(default="replies", metadata=ADDED_LATER)
+    sizes: Literal["replies", "data"] = "replies"
     """Where `strategy.weights: examples` finds the sizes of a Flower app's clients: in the `num-examples` of their
     replies, for which each client trains once before the run, or in the scenario's `data`."""
 
-    drop_last: bool = field(default=False, metadata=ADDED_LATER)
+    drop_last: bool = False
     """Drop the incomplete last batch of each pass. A client with fewer examples than `batch_size` still trains on one
     batch with all of them.
     """
-    carry_batches: bool = field(default=False, metadata=ADDED_LATER)
+    carry_batches: bool = False
     """Continue each client's shuffled pass where its last successful round ended, and reshuffle only when all examples
     have been used. By default, every round starts a new pass.
     """
-    augment: tuple[Literal["crop", "crop_mean", "flip"], ...] = field(default=(), metadata=ADDED_LATER)
+    augment: tuple[Literal["crop", "crop_mean", "flip"], ...] = ()
     """Image augmentations, applied in the given order at every training step. `crop` pads with 4 black pixels and takes
     a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip` mirrors
     horizontally with probability 1/2. Beyond the image's edge, a cropped mask holds -100, which the built-in losses
@@ -160,25 +159,25 @@ class LocalTrainingConfig(TracksExplicitKeys):
     """What a pretrained text model may skip, if that is known without trying the model."""
     group_lengths: GroupLengths | None = field(default=None, repr=False, metadata={"internal": True})
     """What named groups put in place of `local_steps` and `local_epochs`. Read it with `fedsim.core.group_lengths`."""
-    precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=ADDED_LATER)
+    precision: Literal["float32", "bfloat16"] = "float32"
     """The precision of the forward and backward pass in training. bfloat16 uses PyTorch's autocast. The trained
     parameters, the loss, the optimizer and evaluation stay in float32.
     """
-    accumulate: Annotated[int, Ge(1)] = field(default=1, metadata=ADDED_LATER)
+    accumulate: Annotated[int, Ge(1)] = 1
     """Gradient accumulation: each local step averages the gradients of this many batches. It sees
     batch_size * accumulate examples, but needs memory for only one batch.
     """
-    gradient_checkpointing: bool = field(default=False, metadata=ADDED_LATER)
+    gradient_checkpointing: bool = False
     """Compute the activations of each block again in the backward pass instead of storing them. This saves memory and
     costs one more forward pass. The blocks of a custom module are the elements of its ModuleList or Sequential.
     """
-    hooks: tuple[AnyClientHooks, ...] = field(default=(), hash=False, metadata=ADDED_LATER)
+    hooks: tuple[AnyClientHooks, ...] = field(default=(), hash=False)
     """Code that runs on every client, in this order: each entry is a class derived from `ClientHooks`, as
     `./file.py:Name` or as a mapping with its `name` and options.
     """
-    objective: AnyObjective | None = field(default=None, hash=False, metadata=ADDED_LATER)
+    objective: AnyObjective | None = field(default=None, hash=False)
     """What clients minimize instead of the task's loss alone, such as `moon`. It works with any aggregation rule."""
-    sam_rho: Annotated[float, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    sam_rho: Annotated[float, Ge(0)] | None = None
     """FedSAM (Qu et al. 2022): every step uses the gradient at a point that lies this far uphill."""
 
     def __post_init__(self) -> None:

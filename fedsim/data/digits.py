@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gzip
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -15,7 +15,6 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import (
     Partitioned,
@@ -45,14 +44,14 @@ class Digits(DatasetConfig):
     """How the images are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the images that is held out as the global test set, stratified by label."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    order: ExampleOrder = "file"
     """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     channels: ClassVar[int] = 1
 

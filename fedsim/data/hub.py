@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,7 +14,6 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPathMarker, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.lazy import attach_lazy_example_reader
@@ -57,14 +56,14 @@ class Hub(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out as the test set if `test` is null. The split is stratified by
     label, or by client for the natural partition."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    lazy: bool = field(default=False, metadata=ADDED_LATER)
+    lazy: bool = False
     """Read the features batch by batch, instead of loading them into memory."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -13,7 +13,6 @@ from annotated_types import Ge
 from fedsim.core import ScenarioError
 from fedsim.core.client_names import DataUsers
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, find_clients_by_id
@@ -43,7 +42,7 @@ class Leaf(DatasetConfig):
     """The number of users to use, taken in the order of the files. The default is all."""
     targets: TokenTargets = "last"
     """`last` predicts the character after the window, as in LEAF. `all` predicts the next one at every position."""
-    allow_overlap: bool = field(default=False, metadata=ADDED_LATER)
+    allow_overlap: bool = False
     """Accept test windows that overlap the training windows, as after a random split. The scores are then too good."""
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:

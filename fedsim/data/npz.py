@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 from zipfile import is_zipfile
@@ -13,7 +13,6 @@ from annotated_types import Ge, Gt, Lt, MaxLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
@@ -60,31 +59,31 @@ class Npz(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out as the test set if the file has no `x_test`. The split is
     stratified by label, or by client for the natural partition."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Divide the features by this number, e.g. 255 for images. uint8 features need it; 1 leaves them unchanged."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    order: ExampleOrder = "file"
     """`content` sorts the training and the test examples, so that copies in any order give the same results."""
 
-    layout: ArrayLayout | None = field(default=None, metadata=ADDED_LATER)
+    layout: ArrayLayout | None = None
     """The order of the axes. Images are `channels_first`, or `channels_last`, which moves the channels to the front.
     `series` is (examples, time, sensors), and `series_channels_first` is (examples, sensors, time). A series reaches
     the model as it is, and `normalise` scales each sensor."""
-    split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
+    split_by: SplitBy = None
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
     be stored in order. It is the default if the examples are overlapping windows, and `random` is otherwise.
     To detect overlap, fedsim looks for equal values in the first examples. It misses windows that were scaled or
     transformed one by one, and overlaps of less than a fifth of a window."""
-    gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    gap: Annotated[int, Ge(0)] | None = None
     """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
     length of their overlap, or 0."""
-    missing_values: Annotated[tuple[float, ...], MaxLen(0)] | None = field(default=None, metadata=ADDED_LATER)
+    missing_values: Annotated[tuple[float, ...], MaxLen(0)] | None = None
     """`[]` says that a number such as -9999, which recurs far outside all others of its column, is a reading."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -19,7 +19,6 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
@@ -96,32 +95,32 @@ class CustomData(DatasetConfig, ABC):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out if the data have no test set. The split is stratified by label, or
     by client for the natural partition."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Features are divided by this number, such as 255 for images."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    layout: ArrayLayout | None = field(default=None, metadata=ADDED_LATER)
+    layout: ArrayLayout | None = None
     """The order of the axes. Images are `channels_first`, or `channels_last`, which moves the channels to the front.
     `series` is (examples, time, sensors), and `series_channels_first` is (examples, sensors, time). A series reaches
     the model as it is, and `normalise` scales each sensor."""
-    label: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    label: Annotated[str, MinLen(1)] | None = None
     """The target column of a DataFrame or Hugging Face dataset. The default is `label`, `labels` or `y`."""
-    features: Annotated[tuple[str, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    features: Annotated[tuple[str, ...], MinLen(1)] | None = None
     """The feature columns of a DataFrame or Hugging Face dataset. The default is all other numeric columns, except
     for row IDs and the other columns of a one-hot label."""
-    client: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    client: Annotated[str, MinLen(1)] | None = None
     """The column of client IDs. Each distinct value is one client, in sorted order."""
-    lazy: bool = field(default=False, metadata=ADDED_LATER)
+    lazy: bool = False
     """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
-    split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
+    split_by: SplitBy = None
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
     be stored in order. It is the default for overlapping windows. A frame is split as a table is."""
-    gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    gap: Annotated[int, Ge(0)] | None = None
     """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
     length of their overlap, or 0."""
 
@@ -140,10 +139,7 @@ _TABLE_KEYS = tuple(key for key in FRAME_KEYS if key not in {option.name for opt
 _TABLE_TYPES = get_type_hints(TableOptions, include_extras=True)
 _CustomDataWithTableKeys = make_dataclass(
     "_CustomDataWithTableKeys",
-    [
-        (key, _TABLE_TYPES[key], field(default=getattr(TableOptions, key), metadata=ADDED_LATER))
-        for key in (*_WIDER_KEYS, *_TABLE_KEYS)
-    ],
+    [(key, _TABLE_TYPES[key], field(default=getattr(TableOptions, key))) for key in (*_WIDER_KEYS, *_TABLE_KEYS)],
     bases=(CustomData,),
     frozen=True,
     kw_only=True,
@@ -430,7 +426,7 @@ class _CustomDataWithKwargs(CustomData):
     test_split_seed: SplitSeed = field(default=None, metadata={"internal": True})
     split_by: SplitBy = field(default=None, metadata={"internal": True})
     gap: int | None = field(default=None, metadata={"internal": True})
-    fedsim_test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    fedsim_test_split_seed: SplitSeed = None
     """Takes the place of `test_split_seed`, which goes to the function."""
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -14,7 +14,6 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
@@ -53,13 +52,13 @@ class Text(DatasetConfig):
     text."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction at the end of each client's text that is held out as the test set. No window crosses the split."""
-    targets: TokenTargets = field(default="all", metadata=ADDED_LATER)
+    targets: TokenTargets = "all"
     """`all` predicts the next token at every position. `last` predicts only the token after the window, as in LEAF,
     which also has `stride: 1`."""
-    alphabet: Alphabet = field(default=None, metadata=ADDED_LATER)
+    alphabet: Alphabet = None
     """`leaf` numbers the characters by LEAF's alphabet of 80, and reads any other character as a space. The default
     numbers those that occur."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    encoding: str | None = None
     """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
 from math import isqrt
@@ -14,7 +14,6 @@ from annotated_types import Ge, Gt, Le
 from fedsim.core import EnvironmentInfo, ScenarioError, rng
 from fedsim.core.client_names import ClientIds, ClientNames
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.graphs.graph import Graph, Problems, Topology, build_directed_graph, build_undirected_graph, from_networkx
 from fedsim.graphs.sampled import Sampled
@@ -251,13 +250,13 @@ class EdgeList(Topology):
     """The edges, e.g. [[0, 1], [1, 2]]; client ids from 0."""
     path: InputPath | None = None
     """A GraphML or GML file, or a table with two clients per row and perhaps the columns `type` and `time`."""
-    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    client_ids: ClientIds | None = None
     """Whether `path` gives the data's client names, or positions from 0. By default, names are tried first."""
-    directed: bool | None = field(default=None, metadata=ADDED_LATER)
+    directed: bool | None = None
     """Whether models go only from an edge's first client to its second. By default, they do if the file says so."""
-    round_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    round_s: Annotated[float, Gt(0)] | None = None
     """For timed contacts: the seconds of a round. Round 1 begins at the first contact, and the list repeats."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    encoding: str | None = None
     """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
 
     def __post_init__(self) -> None:

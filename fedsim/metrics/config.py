@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from fedsim.core.config.catalog import discover_config_classes
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import SERVICE_SPOOL_FILE
@@ -96,7 +95,7 @@ class MetricsConfig:
     """Name of the environment variable that holds the service's token. The token is never written to a file."""
     sinks: tuple[AnySink, ...] = ()
     """Additional destinations for metrics, such as experiment trackers. Example: `[{kind: tensorboard}]`."""
-    defined_in: tuple[str, ...] | None = field(default=None, metadata=ADDED_LATER)
+    defined_in: tuple[str, ...] | None = None
     """Further plugins, such as `./mine.py:Mine`, whose files register metrics with a function `of`. The run measures
     these metrics too. A study sets this key, so that all its entries measure the same metrics."""
 

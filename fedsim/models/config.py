@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from annotated_types import Ge
 
 from fedsim.core import ClientHooks, Layout
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Parameters
 from fedsim.models.initialization import InitScheme, WeightsFile, draw_initial_parameters
 from fedsim.models.lora import Lora, find_lora
@@ -166,7 +165,7 @@ class NeuralNetwork(Model):
     and set the biases to zero. `torch` applies PyTorch's default for linear layers to every layer. `kaiming_hidden` is
     `kaiming`, but with `torch` for the last layer. `module` keeps the module's own seeded initialization. `{file:
     w.safetensors}` loads a file."""
-    save: Literal["all", "trainable"] = field(default="all", metadata=ADDED_LATER)
+    save: Literal["all", "trainable"] = "all"
     """What the saved model (params.npz) holds: the whole `state_dict`, or only the trainable parameters and the
     aggregated buffers. A custom module that has a parameter `save` or `**kwargs` receives this key instead."""
 
@@ -220,7 +219,7 @@ class CustomModel(NeuralNetwork):
     """How to treat BatchNorm statistics and other buffers. `average` takes the mean over the participants, with the
     clients' weights in the objective. `local` keeps each client's own buffers, as in FedBN (Li et al. 2021). `frozen`
     keeps the initial values, and trains with them. `reset` keeps them too, but trains with batch statistics."""
-    lora: Lora | None = field(default=None, metadata=ADDED_LATER)
+    lora: Lora | None = None
     """Freeze the module and train low-rank adapters on its linear layers. A module that has a parameter `lora` or
     `**kwargs` receives this key instead."""
     is_custom_module: ClassVar[bool] = True

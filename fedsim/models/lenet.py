@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.models.config import NeuralNetwork
 from fedsim.models.image_shape import require_image_shape
 
@@ -23,7 +22,7 @@ class LeNet(NeuralNetwork):
     """
 
     name: Literal["lenet"] = "lenet"
-    padded: bool = field(default=True, metadata=ADDED_LATER)
+    padded: bool = True
     """Whether the first convolution is padded. Without padding, as in NIID-Bench, 28x28 images give 256 features and
     the smallest image is 16x16."""
     is_convolutional: ClassVar[bool] = True

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import prod
 from typing import TYPE_CHECKING, Literal
 
 from fedsim.core import Layout
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Parameters
 from fedsim.models.config import LayerWidth, NeuralNetwork
 
@@ -54,7 +53,7 @@ class Mlp(DenseNetwork):
     name: Literal["mlp"] = "mlp"
     hidden: tuple[LayerWidth, ...] = (64,)
     """The number of units in each hidden layer, from first to last."""
-    embedding: LayerWidth = field(default=16, metadata=ADDED_LATER)
+    embedding: LayerWidth = 16
     """The dimension of the embedding of each column in `data.ids`, if there is a hidden layer. It starts at zero."""
 
     def build_module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:

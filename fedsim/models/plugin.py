@@ -10,7 +10,6 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.models.config import CustomModel, Model
 from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
@@ -38,7 +37,7 @@ accepts them."""
 class _PluginModel(CustomModel):
     """The config of a user's callable or module."""
 
-    logits: int | str | None = field(default=None, metadata=ADDED_LATER)
+    logits: int | str | None = None
     """The index or the key of the logits, if `forward` returns a tuple or a mapping in which several entries fit. A
     module that has a parameter `logits` or `**kwargs` receives this key instead."""
 

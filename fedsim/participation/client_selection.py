@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Annotated, Literal
 
@@ -11,7 +11,6 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import EnvironmentInfo, ParticipationProcess
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import derive_rng_key, draw_uniforms
 from fedsim.participation import periodicity
@@ -34,7 +33,7 @@ class ClientSelection(Selection):
     """
 
     privacy_kinds = ("dp_sgd", "local", "central")
-    fraction: Annotated[float, Gt(0), Le(1)] | None = field(default=None, metadata=ADDED_LATER)
+    fraction: Annotated[float, Gt(0), Le(1)] | None = None
     """The share of the available clients to select, instead of `size`. As in Flower's FedAvg, it is rounded down, but
     to no fewer than two."""
     how: Literal["uniform"] = "uniform"

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from fedsim.core import ClientHooks, EnvironmentInfo, ParticipationProcess, ScenarioError
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.core.rng import derive_rng_key
 from fedsim.participation.client_selection import ClientSelection
@@ -38,9 +37,9 @@ class Participation(ABC):
     kind: str
     """The name that selects this participation process in a scenario."""
 
-    modulate: AnyModulation | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    modulate: AnyModulation | None = field(default=None, repr=False)
     """How the participation probabilities vary from round to round; null keeps them constant."""
-    select: AnySelection | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    select: AnySelection | None = field(default=None, repr=False)
     """Select some of the available clients in each round, for example `{size: 10}` or `{how: oort, size: 10}`. With
     null, all available clients take part. See [the guide](how-to/client-selection.md)."""
 

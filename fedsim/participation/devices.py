@@ -14,7 +14,6 @@ from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation.client_selection import ClientSelection
 from fedsim.participation.clock import VirtualClock
@@ -87,13 +86,13 @@ class Devices(TracksExplicitKeys):
     `uniform` participation or `select`, it invites ceil(invite * size) clients and keeps `size` replies. Otherwise, it
     invites all n available clients and keeps floor(n / invite) replies. A group with its own `uniform` or `select`
     keeps its own `size`, unless the top level has `select`. A lot decides between replies that arrive together."""
-    decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
+    decimal: DecimalMark | None = None
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    encoding: str | None = field(default=None, repr=False)
     """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
-    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    client_ids: ClientIds | None = None
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
-    late: Literal["drop", "partial"] = field(default="drop", metadata=ADDED_LATER)
+    late: Literal["drop", "partial"] = "drop"
     """What happens to a client that is too slow for `deadline_s`. With `partial`, it takes the whole local steps that
     fit between its download and its upload, and is absent only if none fits."""
 

@@ -18,7 +18,6 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
@@ -156,7 +155,7 @@ class TableProbabilities(ProbabilityDistribution):
     """Whether that column has the data's client names, or positions from 0. By default, names are tried first."""
     decimal: DecimalMark | None = None
     """The decimal separator. It is needed only if numbers such as 1,234 are ambiguous."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    encoding: str | None = field(default=None, repr=False)
     """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
 
     def draw(self, world: EnvironmentInfo) -> Vector:

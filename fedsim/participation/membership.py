@@ -14,7 +14,6 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import EnvironmentInfo
 from fedsim.core.client_labels import ClientLabels, DataEnvironment
 from fedsim.core.client_names import UNKNOWN, UNTRAINED, ClientIds, ClientMatch, ClientNames
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 
 
@@ -31,9 +30,9 @@ class GroupMembers:
     """The first round in which this group's clients can take part."""
     leaves_at: Annotated[int, Ge(1)] | None = None
     """The first round in which this group's clients no longer take part. With null, they never leave."""
-    clients: Annotated[tuple[int | str, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    clients: Annotated[tuple[int | str, ...], MinLen(1)] | None = field(default=None, repr=False)
     """The group's clients, by their names in the data or by their positions from 0."""
-    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    client_ids: ClientIds | None = field(default=None, repr=False)
     """Whether `clients` gives names or positions. By default, names are tried first."""
 
     def is_active(self, round: int) -> bool:

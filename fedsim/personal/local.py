@@ -13,10 +13,9 @@ State: v_i, all parameters and buffers, whatever `private` names.
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.personalization import ModelParts, PersonalMethod
 
 
@@ -29,7 +28,7 @@ class LocalOnly(PersonalMethod):
     method: Literal["local"] = "local"
     every_round: bool = False
     """Train every client in every round, also when it does not take part."""
-    reference: bool = field(default=False, metadata=ADDED_LATER)
+    reference: bool = False
     """Measure what a client reaches alone, as the entry `local` of `compare:` does. The clients of `evaluate.clients`
     train in every round, whatever their availability. Each keeps its model from the round in which a second model,
     trained on four fifths of its examples, scored best on the rest."""

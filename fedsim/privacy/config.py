@@ -11,7 +11,6 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ClientHooks, LocalTrainingConfig
 from fedsim.core.config.catalog import create_lazy_catalog
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.contracts import Ids
 from fedsim.privacy.noise import MAX_NOISE, MIN_NOISE
@@ -40,7 +39,7 @@ class Privacy(ClientHooks):
     delta: Annotated[float, Gt(0), Lt(1)] | None = None
     """The delta of (epsilon, delta) differential privacy. If it is set, the run reports each client's epsilon, and
     rejects whatever could make that epsilon false."""
-    accountant: Literal["rdp", "pld"] = field(default="rdp", metadata=ADDED_LATER)
+    accountant: Literal["rdp", "pld"] = "rdp"
     """How epsilon is bounded: with Renyi divergences, or more tightly with privacy loss distributions. `pld` needs
     `pip install 'fedsim-lab[privacy]'`."""
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, rehash_input_files
+from fedsim.core.config.key_history import is_same_setting
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_target_in_metric_range, explain_unrankable_metric
 from fedsim.scenario.paper_claim import ROUNDS_TO_TARGET, Claim, RoundSelector, check_claimed_metric_and_round
 from fedsim.scenario.tuning import Tuning
@@ -64,14 +63,14 @@ class PublishedResult:
     """The uncertainty that the paper reports: the number after the plus-minus sign."""
     where: NonEmptyText
     """The table, figure or page of the paper that reports the result."""
-    at: RoundSelector = field(default=None, metadata=ADDED_LATER)
+    at: RoundSelector = None
     """The round that the paper's result refers to, or `best` for the best evaluation. The default is the end of the
     run."""
-    setting: str | None = field(default=None, metadata=ADDED_LATER)
+    setting: str | None = None
     """The name of a setting under `across:`, with the values of several axes joined by ", ". The default is all."""
-    tolerance: Annotated[float, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    tolerance: Annotated[float, Ge(0)] | None = None
     """The value is met if the mean over the seeds is at most this far from it. With null, it gets no verdict."""
-    at_most: bool = field(default=False, metadata=ADDED_LATER)
+    at_most: bool = False
     """Whether any lower mean meets the value too."""
 
 
@@ -117,19 +116,19 @@ class Card:
     """The expected running time of the experiment on two CPU cores."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
     """The settings that `--quick` overrides to shorten the experiment, by dotted key: {rounds: 100, card.seeds: 3}."""
-    tune: Tuning | None = field(default=None, metadata=ADDED_LATER)
+    tune: Tuning | None = None
     """The same as the section `tune`, but for `fedsim reproduce` alone."""
-    columns: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
+    columns: tuple[NonEmptyText, ...] = ()
     """The columns of the main table: first the metric that ranks the entries, then metrics, rounds_to_target,
     bytes_sent or bytes_stored. The default is what the claims measure, in their order. bytes_stored is the state of
     the server and of all clients, also of those that never take part. If a rule forgets updates, it counts the most
     that are kept at one time. It leaves out what only the probe stores."""
-    oracles: tuple[NonEmptyText, ...] = field(default=(), metadata=ADDED_LATER)
+    oracles: tuple[NonEmptyText, ...] = ()
     """The entries that are given what the others must estimate. They are marked, and cannot win."""
-    intervals: Literal["separate", "simultaneous"] = field(default="separate", metadata=ADDED_LATER)
+    intervals: Literal["separate", "simultaneous"] = "separate"
     """`simultaneous` widens the intervals of differences by Bonferroni's correction for the number of entries, so that
     those of one setting and metric hold together with 95 %. Claims and the winner then rest on them."""
-    tuned_in: NonEmptyText | None = field(default=None, metadata=ADDED_LATER)
+    tuned_in: NonEmptyText | None = None
     """The card whose tuning chose the settings of these entries. Tables name it instead of calling them not tuned."""
 
     @property

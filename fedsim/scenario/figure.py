@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import isfinite
 from typing import Annotated, Literal, get_args
 
 from annotated_types import Ge, MinLen
-
-from fedsim.core.config.serialization import ADDED_LATER
 
 ROUND = "round"
 Width = Literal["column", "text"]
@@ -32,22 +30,22 @@ class Figure:
     values. The default is the axes of `across:`."""
     width: Width | None = None
     """The figure's width in a two-column paper. The default is `column` for up to three panels, else `text`."""
-    band: Band | None = field(default=None, metadata=ADDED_LATER)
+    band: Band | None = None
     """The band around the mean over seeds: the 95% confidence interval, the standard deviation, or the range. The
     default is `range` for up to three seeds, else `ci`."""
-    smooth: Annotated[int, Ge(1)] = field(default=1, metadata=ADDED_LATER)
+    smooth: Annotated[int, Ge(1)] = 1
     """Plot the mean of each run's last `smooth` values."""
-    percent: bool = field(default=False, metadata=ADDED_LATER)
+    percent: bool = False
     """Show fractions, such as an accuracy, in percent."""
-    xlim: tuple[float, float] | None = field(default=None, metadata=ADDED_LATER)
+    xlim: tuple[float, float] | None = None
     """The lower and the upper limit of the x axis."""
-    ylim: tuple[float, float] | None = field(default=None, metadata=ADDED_LATER)
+    ylim: tuple[float, float] | None = None
     """The lower and the upper limit of the y axis, in percent with `percent`."""
-    title: str | None = field(default=None, metadata=ADDED_LATER)
+    title: str | None = None
     """A title above the figure."""
-    xlabel: str | None = field(default=None, metadata=ADDED_LATER)
+    xlabel: str | None = None
     """The title of the x axis."""
-    ylabel: str | None = field(default=None, metadata=ADDED_LATER)
+    ylabel: str | None = None
     """The title of the y axis."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import check_metric_name, explain_unrankable_metric
 
 ROUNDS_TO_TARGET = "rounds_to_target"
@@ -51,10 +50,10 @@ class Claim:
     times: Annotated[float, Gt(0)] = 1.0
     """A factor that multiplies the other entry's metric: {of: a, below: b, times: 0.25} claims that a is below a
     quarter of b."""
-    at: RoundSelector = field(default=None, metadata=ADDED_LATER)
+    at: RoundSelector = None
     """The round at which the metric is compared, or `best` for each run's best evaluation. The default is the end of
     the run."""
-    setting: str | None = field(default=None, metadata=ADDED_LATER)
+    setting: str | None = None
     """The name of a setting under `across:`, with the values of several axes joined by ", ". The default is all."""
 
     @property

@@ -12,7 +12,7 @@ from fedsim import data, models
 from fedsim.attacks import AnyAttack
 from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalTrainingConfig
-from fedsim.core.config.serialization import ADDED_LATER, NamedSections
+from fedsim.core.config.serialization import NamedSections
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.core.strategy_traits import read_traits
@@ -189,7 +189,7 @@ class Scenario:
     """The fraction of each client's training examples to hold out at random as a validation set. It replaces the test
     set in evaluations, so that you can tune hyperparameters without the test set. With null, nothing is held out.
     """
-    pooled: bool | Literal["reference"] = field(default=False, metadata=ADDED_LATER)
+    pooled: bool | Literal["reference"] = False
     """Give the training examples of all clients to a single client. With `reference`, which the entry `centralized` of
     `compare:` sets, nothing counts as traffic, and `evaluate.clients` scores the model on each original client."""
     compare: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = None
@@ -198,7 +198,7 @@ class Scenario:
     A strategy can override keys too, next to its options: `{name: fedstale, beta: 0.3, client: {lr: 0.01}}`.
     An entry's `label` names it in figures and in the main table. `centralized` and `local` are ready-made entries.
     """
-    across: Annotated[Mapping[str, Any], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    across: Annotated[Mapping[str, Any], MinLen(1)] | None = None
     """The settings in which `fedsim compare` runs every entry: a list of values for each dotted key, as in
     `data.partition.alpha: [0.1, 1]`, or named groups of keys, as in `dataset: [{name: Digits, data.dataset: digits,
     model: linear}, ...]`. See [the guide](how-to/tables-and-figures.md).
@@ -207,11 +207,11 @@ class Scenario:
         Annotated[int, Ge(1), Le(100_000)]
         | Annotated[tuple[Annotated[int, Ge(0), Le(2**63 - 1)], ...], MinLen(1)]
         | None
-    ) = field(default=None, metadata=ADDED_LATER)
+    ) = None
     """The seeds of a comparison: their number, counted up from `seed`, or a list. `--seeds` takes precedence. With
     null, there are five.
     """
-    tune: Tuning | None = field(default=None, metadata=ADDED_LATER)
+    tune: Tuning | None = None
     """Tuning before a comparison: with `auto`, each method searches for its best rates. See
     [the guide](how-to/compare-and-tune.md).
     """
@@ -224,38 +224,36 @@ class Scenario:
     """Describes a paper's experiment for `fedsim reproduce`: the source, the claims to test and a shorter version."""
     figure: Figure | None = None
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
-    server: AnyServer = field(default_factory=RoundServer, metadata=ADDED_LATER)
+    server: AnyServer = field(default_factory=RoundServer)
     """How the server waits for clients: in synchronous rounds (`rounds`), or asynchronously with a buffer of updates
     (`buffered`)."""
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: ScenarioOrigin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
-    personal: AnyPersonalMethod | None = field(default=None, metadata=ADDED_LATER)
+    personal: AnyPersonalMethod | None = None
     """Personalization: each client keeps some layers, or a second model. With null, all clients use the global model.
     See [the guide](how-to/personalization.md).
     """
-    attack: AnyAttack | None = field(default=None, metadata=ADDED_LATER)
+    attack: AnyAttack | None = None
     """Clients that send false updates. With null, all are honest. See [the guide](how-to/attacks.md)."""
 
-    privacy: AnyPrivacy | None = field(default=None, metadata=ADDED_LATER)
+    privacy: AnyPrivacy | None = None
     """Differential privacy: DP-SGD, or noise on each client's update or on the server's sum. See
     [the guide](how-to/differential-privacy.md).
     """
 
-    groups: Annotated[Mapping[str, NamedGroup], NamedSections] | None = field(
-        default=None, hash=False, metadata=ADDED_LATER
-    )
+    groups: Annotated[Mapping[str, NamedGroup], NamedSections] | None = field(default=None, hash=False)
     """Named groups of clients, each with its own results. A group may set its availability, speeds and local steps:
     `{hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}`. Their order counts.
     """
 
-    branch: str | None = field(default=None, metadata=ADDED_LATER)
+    branch: str | None = None
     """Written by `fedsim branch`: the round after which the run left its parent, and the values that it changed there.
     It keeps a branch apart from ordinary runs. See [the guide](how-to/branch-a-run.md).
     """
 
-    data_seed: Annotated[int, Ge(0), Le(2**63 - 1)] | None = field(default=None, metadata=ADDED_LATER)
+    data_seed: Annotated[int, Ge(0), Le(2**63 - 1)] | None = None
     """The seed that draws the data's splits, their partition and the held-out clients, instead of `seed`. A tuned study
     sets it if clients are scored on their own examples, and a warm start takes it from its source.
     """

@@ -12,7 +12,6 @@ from typing import Annotated, Literal
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim import strategies
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf, TaggedConfigUnion
 from fedsim.core.contracts import MemoryOf
 from fedsim.core.evaluation_hooks import AnyEvaluationHook
@@ -41,47 +40,47 @@ class EvaluationConfig:
 
     every: Count = 10
     """The number of rounds between evaluations. Round 0 and the last round are always evaluated."""
-    clients: Count | Literal["all"] | None = field(default=None, metadata=ADDED_LATER)
+    clients: Count | Literal["all"] | None = None
     """Also evaluate the global model separately for each client: for `all` clients, or for a fixed random sample of
     this size. A client is scored on its test split (`data.test_per_client`), or else on its part of the test set. If no
     test example belongs to a client, `data.test_per_client` becomes 0.2.
     The task's first metric is reported as client_<metric>_mean, _sd, _q10, _q50, _q90 and _worst_decile. It is also
     reported by decile of the participation probability, from _p1 (least available) to _p10."""
-    client_weights: Literal["uniform", "examples"] = field(default="uniform", metadata=ADDED_LATER)
+    client_weights: Literal["uniform", "examples"] = "uniform"
     """How clients count in the metrics that end in _mean. With `examples`, an accuracy is that of all their test
     examples together, as PFLlib reports it."""
-    personal_epochs: Count | None = field(default=None, metadata=ADDED_LATER)
+    personal_epochs: Count | None = None
     """Fine-tune a copy of the model on each client's data for this many epochs, and report its metrics as
     personal_<metric>_mean and so on. Fine-tuning starts from the global model, or from the client's personal model if
     there is one. The copies are discarded and do not affect training."""
-    personal_lr: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    personal_lr: Annotated[float, Gt(0)] | None = None
     """The constant learning rate of fine-tuning. The default is `client.lr`, without its decay or schedule."""
-    batch_size: Count | None = field(default=None, metadata=ADDED_LATER)
+    batch_size: Count | None = None
     """The number of examples that are evaluated at once. The default is 512 if their inputs, activations and outputs
     need at most 512 MiB. Otherwise it is as many as fit into 64 MiB on a CPU or 512 MiB on a GPU. For a convolutional
     network on a CPU, it is at most 128, and for a small MLP on the native kernel 2,048. It can change the rounding of
     the reported metrics, but not the training."""
-    last_seen: bool = field(default=False, metadata=ADDED_LATER)
+    last_seen: bool = False
     """Also evaluate the model with which each client finished its last training, as last_seen_<metric>_mean and so on.
     Every client that has taken part then stores a copy of the shared parameters.
     """
-    shared_test: bool = field(default=False, metadata=ADDED_LATER)
+    shared_test: bool = False
     """Evaluate each client's model on the whole test set instead of the client's own data. The mean over the personal
     models is then comparable with the test metric of a global model."""
-    held_out: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    held_out: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of the clients, drawn at random, that never train. They are removed from every cohort, and the
     strategy sees a population without them. Their metrics are reported separately, as client_<metric>_held_out and
     personal_<metric>_held_out."""
-    on_training_examples: bool = field(default=False, metadata=ADDED_LATER)
+    on_training_examples: bool = False
     """Accept scores on examples that the model has trained on. Clients without test examples are then scored on their
     training examples, and a warm start draws its own split. Tables mark such scores."""
-    test_reserve: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_reserve: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of the test set that is reserved for tuning. A run with `validation` is scored on this part instead
     of training examples, and any other run on the rest. A study sets it to tune a Flower app."""
-    update_variance: bool = field(default=True, metadata=ADDED_LATER)
+    update_variance: bool = True
     """Report the metrics `sampling_variance` and `update_variance` in every round. Each can need one more float64 sum
     of the model's size from every node. `false` saves their memory and time."""
-    hooks: tuple[AnyEvaluationHook, ...] = field(default=(), metadata=ADDED_LATER)
+    hooks: tuple[AnyEvaluationHook, ...] = ()
     """Your own functions that add metrics to each evaluation, such as `[{name: ./backdoor.py:success_rate}]`. See
     [the guide](how-to/write-your-own-method.md#evaluation-hooks)."""
 
@@ -99,11 +98,11 @@ class SerialEngine:
     and so affects rounding. The default is min(4, clients), or 1 on [one GPU](how-to/gpus.md#nodes-and-batches). If
     only the data reveal the number of clients, a loaded scenario has None here, and its `scenario_hash` can differ from
     the run's."""
-    device: Device | None = field(default=None, metadata=ADDED_LATER)
+    device: Device | None = None
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
-    deterministic: bool = field(default=True, metadata=ADDED_LATER)
+    deterministic: bool = True
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
-    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    tf32: bool | None = None
     """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
     convolutions and recurrent layers do."""
 
@@ -141,11 +140,11 @@ class MultiprocessEngine:
     """The number of worker processes; `auto` is one per core. No more start than there are clients. It does not affect
     results. The default is min(2, nodes). On GPUs, `auto` is one per GPU, and so is the default, up to the clients of a
     typical round."""
-    device: Device | None = field(default=None, metadata=ADDED_LATER)
+    device: Device | None = None
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
-    deterministic: bool = field(default=True, metadata=ADDED_LATER)
+    deterministic: bool = True
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
-    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    tf32: bool | None = None
     """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
     convolutions and recurrent layers do."""
 
@@ -174,12 +173,12 @@ class RayEngine:
     """The number of Ray workers; `auto` is one per idle core of the cluster. It does not affect results. The default is
     min(2, nodes). On GPUs, `auto` is as many as the GPUs allow, and so is the default, up to the clients of a typical
     round."""
-    device: Device | None = field(default=None, metadata=ADDED_LATER)
+    device: Device | None = None
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
-    deterministic: bool = field(default=True, metadata=ADDED_LATER)
+    deterministic: bool = True
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
-    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    tf32: bool | None = None
     """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
     convolutions and recurrent layers do."""
     gpus_per_host: Annotated[float, Ge(0)] = 0.0
@@ -271,17 +270,17 @@ class AutoEngine:
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, if several are used. `auto` is one per core or GPU. The default is the same, but
     no more than a round can keep busy and the RAM can hold."""
-    device: Device | None = field(default=None, metadata=ADDED_LATER)
+    device: Device | None = None
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
     `gpus_per_host` is above 0."""
-    deterministic: bool = field(default=True, metadata=ADDED_LATER)
+    deterministic: bool = True
     """Whether GPU training is reproducible. `false` allows nondeterministic kernels and cuDNN's autotuner."""
-    tf32: bool | None = field(default=None, metadata=ADDED_LATER)
+    tf32: bool | None = None
     """Whether a GPU computes all float32 products in the faster and less precise TF32. By default, as in PyTorch, only
     convolutions and recurrent layers do."""
     address: str | None = None
     """The Ray cluster to run on: `auto` (this machine's cluster) or host:port. With null, fedsim runs locally."""
-    gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
+    gpus_per_host: Annotated[float, Ge(0)] = 0.0
     """The number of GPUs that each Ray worker reserves. A fraction lets several workers share a GPU."""
 
     @property
@@ -428,7 +427,7 @@ class ProbeConfig:
     """The number of cohorts to sample for each estimate of the update's bias and variance."""
     betas: Annotated[tuple[Annotated[float, Ge(0)], ...], MinLen(1)] = (0.5,)
     """Also estimate the bias and variance that FedStale would have with each of these values of beta."""
-    family: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    family: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = None
     """Also estimate the bias and variance that these strategies would have. Write them as under `compare:`. The default
     is all strategies that are linear in the client updates. For strategies listed here, a closed form replaces sampling
     where one exists."""

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Literal, get_args
 
 from annotated_types import Ge, Gt, Le, MinLen
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.metrics.registry import explain_unrankable_metric
 
 Grid = Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]]
@@ -22,17 +21,17 @@ Budget = int | Literal["auto"]
 class Tuning:
     """Tunes each entry of `compare:` in each setting, on held-out training data and on seeds of its own."""
 
-    budget: Annotated[int, Ge(1), Le(1000)] | Literal["auto"] | None = field(default=None, metadata=ADDED_LATER)
+    budget: Annotated[int, Ge(1), Le(1000)] | Literal["auto"] | None = None
     """The most training runs that a method gets. A search spends them on `client.lr`, `strategy.server_lr` and the keys
     of `grid` and `entries`. `auto` chooses this cap and `until`; `tune: auto` is short for it. With null, exactly the
     values of `grid` are tried, unless `until` or `momentum` is set, which then get the cap of `auto`."""
-    until: Annotated[float, Gt(0)] | Literal["auto"] | None = field(default=None, metadata=ADDED_LATER)
+    until: Annotated[float, Gt(0)] | Literal["auto"] | None = None
     """End a method's search once its tuning margin is at most this, in the metric's unit: 0.01 is a point of
     accuracy. `auto` is the amount that `budget: auto` chooses."""
-    momentum: bool = field(default=False, metadata=ADDED_LATER)
+    momentum: bool = False
     """Also tune the server's momentum of each entry that can take it and does not write a `server_optimizer`. An
     entry with Muon may write one, and must only leave out its `momentum`."""
-    search: SearchName | None = field(default=None, metadata=ADDED_LATER)
+    search: SearchName | None = None
     """How the budget is spent. `careful` moves to better neighbors, repeats close calls, and avoids the edge of
     collapse. `climb` lacks that caution, and `pattern` is coarser. Null means `careful`, or for a card the search of
     its records."""

@@ -15,7 +15,6 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Le
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.model_input_fields import IGNORE_INDEX
 
 if TYPE_CHECKING:
@@ -28,12 +27,10 @@ _TINY = 1e-20
 class ClassOptions:
     """The options of a cross-entropy."""
 
-    class_weights: tuple[Annotated[float, Ge(0)], ...] | Literal["balanced"] | None = field(
-        default=None, metadata=ADDED_LATER
-    )
+    class_weights: tuple[Annotated[float, Ge(0)], ...] | Literal["balanced"] | None = None
     """A weight for each class, as PyTorch's `weight`. A mean loss is then divided by the sum of its labels' weights.
     `balanced` gives a class the weight n / (C * its count), from the n labels of the clients that train."""
-    label_smoothing: Annotated[float, Ge(0), Le(1)] = field(default=0.0, metadata=ADDED_LATER)
+    label_smoothing: Annotated[float, Ge(0), Le(1)] = 0.0
     """The share of each label that is spread evenly over all classes, as in PyTorch."""
     reads_log_probabilities: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether the model applies the log-softmax itself, as for `nn.NLLLoss`."""

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 from fedsim.core import ScenarioError, TargetSpec
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import raise_first_problem
 from fedsim.core.outputs import Scale
@@ -60,30 +59,30 @@ class LearningTask:
     options. The default is accuracy for classification, plus perplexity for tokens, and mae, mse and r2 for
     regression. It is dice, iou and accuracy for masks under cross_entropy or dice, and c_index for survival.
     """
-    ignore_index: int | None = field(default=None, metadata=ADDED_LATER)
+    ignore_index: int | None = None
     """The value that marks an unknown label or pixel, such as -1 or 255. The loss and the metrics leave it out.
     By default, they leave out padding that an attention mask or an embedding's `padding_idx` declares. -100 counts
     every other target."""
-    class_axis: ClassAxis | None = field(default=None, metadata=ADDED_LATER)
+    class_axis: ClassAxis | None = None
     """The axis of the outputs for masks or tokens that holds the classes: 1 as in PyTorch, or -1 for the last. By
     default the shapes decide. If both axes fit, this key is required.
     """
-    move_targets: bool | None = field(default=None, metadata=ADDED_LATER)
+    move_targets: bool | None = None
     """Whether crops, flips and rotations move the targets with their images. By default they move a target of the
     image's size, or of that size scaled by one factor. Write false for a matrix that is not a map. If a target has
     another resolution than its image, this key is required. Such a target cannot be cropped: a crop is
     an error if the model predicts a class for each pixel, and otherwise leaves the target in place."""
-    score: str | None = field(default=None, metadata=ADDED_LATER)
+    score: str | None = None
     """The metric that counts, such as `f1_macro` or `loss`. It scores the clients, and tuning, targets, tables and the
     dashboard use it. A built-in metric is measured even if `metrics` lacks it. The default is the first of
     `metrics`.
     """
-    positive: str | int | float | bool | None = field(default=None, metadata=ADDED_LATER)
+    positive: str | int | float | bool | None = None
     """The positive one of two classes, as the data write it. It becomes class 1 for the loss, the metrics and
     `predict`, and the other becomes class 0. The default is the larger number, or the later name in the alphabet.
     If a score or a weight depends on it, this key is required, except for pairs such as 0 and 1, or `no` and `yes`.
     """
-    output_scale: Scale | None = field(default=None, metadata=ADDED_LATER)
+    output_scale: Scale | None = None
     """How a loss of your own reads the model's outputs: as `logits`, `probabilities` or `log_probabilities` of classes
     or labels, or as numbers (`linear`) or their logarithms (`log`). The built-in metrics, `predict` and local
     objectives follow it. By default, the PyTorch functions that the loss calls and the model's last layer decide.

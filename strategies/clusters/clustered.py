@@ -61,7 +61,6 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.client_clustering import ClusterAssignment, ClusteredStrategy, ClusteringDataRequest
 from fedsim.core.config.explicit_keys import TracksExplicitKeys
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Ids, Population, Strategy, Vector
 from fedsim.optimizers.schedules import AnySchedule
 from fedsim.optimizers.schedules.linear import Linear
@@ -113,17 +112,17 @@ class Clustered(ClusteredStrategy, TracksExplicitKeys):
     """The schedule of the server's step size after the clustering; null keeps it at 1."""
     inner: AnyRule = field(default_factory=FedAvg)
     """The rule that updates each cluster's model."""
-    preset: Literal["yeganeh2022"] | None = field(default=None, metadata=ADDED_LATER)
+    preset: Literal["yeganeh2022"] | None = None
     """The options of the authors' code. Explicit options override it."""
-    cluster_start: Literal["common", "members"] = field(default="common", metadata=ADDED_LATER)
+    cluster_start: Literal["common", "members"] = "common"
     """Whether a cluster starts from the common model, or from the mean of the models that its members have trained."""
-    clustering_epochs: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    clustering_epochs: Annotated[int, Ge(1)] | None = None
     """The local epochs of the pass by which the clients are compared; null trains as in any round."""
-    cluster_by: Literal["updates", "state"] = field(default="updates", metadata=ADDED_LATER)
+    cluster_by: Literal["updates", "state"] = "updates"
     """Compare the updates, projected if they are long, or the whole trained models with their buffers."""
-    step_from: Literal["clustering", "run"] = field(default="clustering", metadata=ADDED_LATER)
+    step_from: Literal["clustering", "run"] = "clustering"
     """Whether `step_schedule` counts the rounds from the clustering, or from the start of the run."""
-    clients_per_cluster: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    clients_per_cluster: Annotated[int, Ge(1)] | None = None
     """The number of available clients that are drawn from each cluster in a round; null takes all."""
 
     def __post_init__(self) -> None:

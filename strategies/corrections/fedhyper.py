@@ -36,7 +36,7 @@ itself to [0.001, 0.1]. fedsim's recurrences were not checked against the equati
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
@@ -44,7 +44,6 @@ from annotated_types import Ge, Le
 
 from fedsim.core.aggregation_requests import Sums, Vector
 from fedsim.core.client_hooks import AdaptiveLrSettings, ClientHookInputs, ClientInstructions, TrainingAdjustments
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Cohort, Correction, CorrectionContext, Parameters, Population
 from fedsim.optimizers.adaptive_lr import MultiplicativeFedHyperSettings
 
@@ -76,11 +75,11 @@ class FedHyper(Correction[ClientLrState]):
     name: Literal["fedhyper"] = "fedhyper"
     bound: Annotated[float, Ge(1)] = 3.0
     """The learning rate factor stays between 1/bound and bound. The authors' step rule always uses 10."""
-    form: Literal["sl", "cl", "both"] = field(default="sl", metadata=ADDED_LATER)
+    form: Literal["sl", "cl", "both"] = "sl"
     """Adapt the learning rate once per round (sl), after each local step (cl), or both."""
-    epsilon: Annotated[float, Ge(0), Le(1)] | None = field(default=None, metadata=ADDED_LATER)
+    epsilon: Annotated[float, Ge(0), Le(1)] | None = None
     """Weight of the server's last update in the step rule. The default is 0.2 for additive and 0.1 for authors."""
-    step_rule: Literal["additive", "authors"] = field(default="additive", metadata=ADDED_LATER)
+    step_rule: Literal["additive", "authors"] = "additive"
     """The per-step scheduler: fedsim's additive variant, or the multiplicative rule of the authors' code."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -14,7 +14,6 @@ import numpy as np
 from annotated_types import Ge, Le, Len
 
 from fedsim.core import rng
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.core.contracts import Ids
 
@@ -66,7 +65,7 @@ class AsynchronousGossip:
     """The delay of a message."""
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
     """The probability that a message is lost."""
-    max_waiting: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    max_waiting: Annotated[int, Ge(0)] | None = None
     """The most models that wait at one client for a later tick; the oldest are dropped. null keeps all. No model waits
     for a client that has left for good, whether by `leaves_at`, a schedule or a trace."""
 

@@ -151,9 +151,9 @@ def test_runs_and_studies_survive_a_new_key_and_a_moved_state_class(unpack: Unpa
 
     work = package / "core/local_training.py"
     line = "    drop_last: bool ="
-    work.write_text(
-        work.read_text().replace(line, f"    new_key: int = field(default=1, metadata=ADDED_LATER)\n{line}")
-    )
+    work.write_text(work.read_text().replace(line, f"    new_key: int = 1\n{line}"))
+    history = package / "core/config/key_history.py"
+    history.write_text(history.read_text().replace(" drop_last ", " drop_last new_key "))
     contracts = package / "core/contracts.py"
     source = contracts.read_text()
     start = source.index("@dataclass(frozen=True)\nclass Cohort:")

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import Field, fields
-from functools import cache, lru_cache
+from functools import cache
 from typing import Any
 
-from fedsim.core.config.serialization import FORMER_DEFAULTS, get_unhashed_value, serialize_config_value
+from fedsim.core.config.key_history import SYNONYMS, list_added_keys
+from fedsim.core.config.serialization import serialize_config_value
 from fedsim.scenario import Scenario
 from fedsim.scenario.config_types import get_config_keys, get_values_allowed_by_annotation, list_config_classes
 from fedsim.scenario.paper_names import flatten_settings
@@ -25,9 +25,9 @@ def can_omit(key: str, settings: Mapping[str, str]) -> bool:
     """
     value = settings[key]
     names = key.split(".")
-    if names[-1] in FORMER_DEFAULTS and value in FORMER_DEFAULTS[names[-1]]:
+    if value in SYNONYMS.get(names[-1], ()):
         return True
-    if not any(map(list_added_keys().__contains__, names)):
+    if not any(map(list_omitted_settings().__contains__, names)):
         return value == NULL
     omitted = NULL
     annotation: Any = Scenario
@@ -43,26 +43,18 @@ def can_omit(key: str, settings: Mapping[str, str]) -> bool:
         rest = ".".join(names[depth:])
         if cls is None or name not in get_config_keys(cls):
             # A view imports no plugin. One that inherits a key has the value on which all built-ins agree.
-            known = {_flatten_omitted(field).get(rest, NULL) for field in list_added_keys().get(name, ())}
+            known = {flat.get(rest, NULL) for flat in list_omitted_settings().get(name, {}).values()}
             return value == (known.pop() if len(known) == 1 else NULL)
-        field = cls.__dataclass_fields__[name]  # type: ignore[attr-defined]
-        if field.metadata.get("later"):
-            omitted = _flatten_omitted(field).get(rest, omitted)
+        omitted = list_omitted_settings().get(name, {}).get(cls, {}).get(rest, omitted)
         annotation = get_config_keys(cls)[name].annotation
     return value == omitted
 
 
 @cache
-def list_added_keys() -> dict[str, list[Field[Any]]]:
-    """Return by name the fields of all sections that an older release could not write."""
-    added: dict[str, list[Field[Any]]] = {}
+def list_omitted_settings() -> dict[str, dict[type, dict[str, str]]]:
+    """Return what the lack of a key means, by its name and by the classes that gained it."""
+    omitted: dict[str, dict[type, dict[str, str]]] = {}
     for cls in list_config_classes(Scenario):
-        for field in fields(cls):
-            if field.metadata.get("later"):
-                added.setdefault(field.name, []).append(field)
-    return added
-
-
-@lru_cache(maxsize=2_000)
-def _flatten_omitted(field: Field[Any]) -> dict[str, str]:
-    return flatten_settings(serialize_config_value(get_unhashed_value(field)), field.name)
+        for name, value in list_added_keys(cls).items():
+            omitted.setdefault(name, {})[cls] = flatten_settings(serialize_config_value(value), name)
+    return omitted

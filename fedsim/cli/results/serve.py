@@ -113,7 +113,7 @@ def _note_new_database(store: str) -> None:
 
 def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) -> None:
     """Start the dashboard's web server, print its address, and serve requests until a stop signal such as Ctrl-C."""
-    from fedsim.analysis.results.omitted_values import list_added_keys
+    from fedsim.analysis.results.omitted_values import list_omitted_settings
     from fedsim.core import ScenarioError
     from fedsim.service.http_server import Server, open_listening_socket
 
@@ -123,7 +123,7 @@ def _serve_until_signal(app: FastAPI, host: str, port: int, description: str) ->
         reason = error.strerror or str(error)
         raise ScenarioError(f"--host {host} --port {port}: cannot listen on this address: {reason}") from error
     # This imports every config class. The collector would scan the modules many times while thousands of runs are read.
-    list_added_keys()
+    list_omitted_settings()
     gc.freeze()
     gc.set_threshold(100_000)
     with listener:

@@ -5,35 +5,14 @@ from __future__ import annotations
 import json
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
-from dataclasses import MISSING, Field, fields, is_dataclass
+from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any
 
 from fedsim.core.addresses import hide_known_secrets
 from fedsim.core.config.explicit_keys import list_implied_keys
-
-ADDED_LATER: Mapping[str, Any] = MappingProxyType({"later": True})
-"""Marks a key that was added to a config class after its release: `field(default=..., metadata=ADDED_LATER)`.
-
-At its default, such a key is left out of the scenario hash and of the folder names of a study. Stored runs therefore
-keep their identity. The default must give the behavior that the class had without the key. If the default
-changes, that value stays the unhashed one: `metadata={**ADDED_LATER, UNHASHED: value}`.
-"""
-UNHASHED = "unhashed value"
-FORMER_DEFAULTS: Mapping[str, tuple[str, str]] = {"repeated_times": ("auto", "error")}
-"""For such a key, its default and the one that earlier releases stored. Both give the same result wherever both run,
-so they have one identity."""
-
-
-def is_same_setting(key: str, one: Any, other: Any) -> bool:
-    """Return whether two plain values of a key are equal, or are its default and its former default.
-
-    >>> is_same_setting("repeated_times", "error", "auto"), is_same_setting("missing", "error", "auto")
-    (True, False)
-    """
-    return bool(one == other) or FORMER_DEFAULTS.get(key) in ((one, other), (other, one))
+from fedsim.core.config.key_history import SYNONYMS, get_default, is_same_setting, list_added_keys
 
 
 class NamedSections(OrderedDict[str, Any]):
@@ -53,7 +32,7 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
     Parameters
     ----------
     value : the config object, or any value inside one.
-    later : if False, omit options that were added in a later release of fedsim and still have their default value.
+    later : if False, omit the keys of `KEY_HISTORY` that have their unhashed value.
     preset : if False, omit options that equal the selected preset, a named set of values such as a paper's settings.
     implied : if False, omit the defaults that follow from other keys, so that they follow a later change of those.
     """
@@ -61,11 +40,11 @@ def serialize_config_value(value: Any, *, later: bool = True, preset: bool = Tru
         return value
     serialize = partial(serialize_config_value, later=later, preset=preset, implied=implied)
     if is_dataclass(value) and not isinstance(value, type):
-        fields_by_name = {f.name: f for f in fields(value)}
+        added = {} if later else list_added_keys(type(value))
         return {
             name: serialize(inner)
             for name, inner in get_config_options(value, preset=preset, implied=implied).items()
-            if later or not _is_added_option_at_default(fields_by_name[name], inner)
+            if name not in added or not is_same_setting(name, inner, added[name])
         }
     if isinstance(value, NamedSections) and not later:
         # This form is hashed, with its keys sorted.
@@ -135,12 +114,12 @@ def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ())
     if is_dataclass(value) and not isinstance(value, type):
         if not isinstance(stored, Mapping):
             return False
-        fields_by_name = {f.name: f for f in fields(value)}
+        omitted = {f.name: get_default(f) for f in fields(value) if f.name not in stored} | list_added_keys(type(value))
         values = get_config_options(value, preset=True)
         return stored.keys() <= values.keys() and all(
-            (matches_stored_config(inner, stored[name]) or FORMER_DEFAULTS.get(name) == (inner, stored[name]))
+            (matches_stored_config(inner, stored[name]) or SYNONYMS.get(name) == (inner, stored[name]))
             if name in stored
-            else inner == get_unhashed_value(fields_by_name[name])
+            else inner == omitted[name]
             for name, inner in values.items()
             if name not in ignore
         )
@@ -152,14 +131,3 @@ def matches_stored_config(value: Any, stored: Any, ignore: Collection[str] = ())
     if isinstance(value, tuple | list):
         return isinstance(stored, list) and len(stored) == len(value) and all(map(matches_stored_config, value, stored))
     return bool(serialize_config_value(value) == stored) or repr(value) == repr(stored)  # NaN does not equal itself.
-
-
-def get_unhashed_value(field: Field[Any]) -> Any:
-    """Return the value that a key had where it did not exist yet. Usually that is its default."""
-    if UNHASHED in field.metadata:
-        return field.metadata[UNHASHED]
-    return field.default if field.default_factory is MISSING else field.default_factory()
-
-
-def _is_added_option_at_default(field: Field[Any], value: Any) -> bool:
-    return bool(field.metadata.get("later") and is_same_setting(field.name, value, get_unhashed_value(field)))

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar
 
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
@@ -25,12 +24,12 @@ class DownloadedImages(DownloadedDataset, IdxDataset):
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    order: ExampleOrder = "file"
     """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     error_key: ClassVar[str] = "dataset"
 

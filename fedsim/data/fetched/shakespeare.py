@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Annotated, Literal
@@ -14,7 +14,6 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import create_generator
 from fedsim.data.config import DownloadedDataset
 from fedsim.data.partitioned import Partitioned
@@ -52,13 +51,13 @@ class Shakespeare(DownloadedDataset):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction at the end of each role's text that is held out as the global test set. No window crosses the
     split."""
-    targets: TokenTargets = field(default="all", metadata=ADDED_LATER)
+    targets: TokenTargets = "all"
     """`all` predicts the next token at every position. `last` predicts only the token after the window, as in LEAF,
     which also has `stride: 1`."""
-    alphabet: Alphabet = field(default=None, metadata=ADDED_LATER)
+    alphabet: Alphabet = None
     """`leaf` numbers the characters by LEAF's alphabet of 80, and reads any other character as a space. The default
     numbers those that occur."""
-    path: InputPath | None = field(default=None, metadata=ADDED_LATER)
+    path: InputPath | None = None
     """Your copy of Project Gutenberg's Complete Works of 1994 (pg100.txt, or .gz), to read instead of the download. As
     in LEAF, a role needs three lines, and each run of spaces and line breaks becomes one space."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, ClassVar
 
@@ -12,7 +12,6 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DownloadedDataset, SplitSeed
 from fedsim.data.partitioned import (
     Partitioned,
@@ -36,7 +35,7 @@ class DownloadedTable(DownloadedDataset):
     """How the rows are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the rows that is held out as the global test set, stratified by class."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     normalise: Normalization = None
     """How to standardize each feature. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from the

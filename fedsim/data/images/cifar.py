@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -14,7 +14,6 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets, partition_examples
 from fedsim.data.partitions import IID, AnyPoolPartition
@@ -46,12 +45,12 @@ class CifarDataset(DatasetConfig, ABC):
     """The number of clients."""
     partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    order: ExampleOrder = "file"
     """`content` sorts the training and the test examples, so that copies in any order give the same results."""
     channels: ClassVar[int] = 3
 

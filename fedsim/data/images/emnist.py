@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -12,7 +12,6 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.data.images.idx import IdxDataset
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
@@ -44,7 +43,7 @@ class Emnist(IdxDataset):
     the training set. The default leaves the inputs unchanged."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    order: ExampleOrder = "file"
     """`content` sorts the training and the test examples, so that copies in any order give the same results."""
 
     @property

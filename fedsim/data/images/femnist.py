@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
@@ -12,7 +12,6 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import (
@@ -51,7 +50,7 @@ class Femnist(DatasetConfig):
     """The number of writers to use, taken in the order of the files. The default is all."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each writer's images that is held out as the global test set if there is no folder `test`."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from

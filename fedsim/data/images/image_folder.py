@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -16,7 +16,6 @@ from annotated_types import Ge, Gt, Le, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_path
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.images.folder_layout import (
@@ -77,7 +76,7 @@ class ImageFolder(DatasetConfig):
     `domain/class/file`."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of each class (or of each client's folder) that is held out if there is no `test_path`."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     crop: Literal["random", "center", "none"] = "random"
     """`center` keeps the central square with 7/8 of the shorter side. `random` takes a random resized crop in training
@@ -91,16 +90,16 @@ class ImageFolder(DatasetConfig):
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
     lazy: bool = True
     """Image folders are always read batch by batch, so only `true` is accepted."""
-    bit_depth: Annotated[int, Ge(8), Le(16)] | None = field(default=None, metadata=ADDED_LATER)
+    bit_depth: Annotated[int, Ge(8), Le(16)] | None = None
     """The number of bits that 16-bit grayscale files use, such as 10 or 12. The default is the smallest number that
     fits all files."""
-    background: Literal["white", "black"] | None = field(default=None, metadata=ADDED_LATER)
+    background: Literal["white", "black"] | None = None
     """The color behind transparent pixels. The default is white, or black if the drawings are white."""
-    rename_labels: Mapping[str, str] | None = field(default=None, metadata=ADDED_LATER)
+    rename_labels: Mapping[str, str] | None = None
     """Class names for folders, e.g. {Cat: cat}. Folders with the same class name become one class. By default, `Cat` in
     one client's folder and `cat` in another's are one class, and {Cat: Cat} keeps them apart. They are two classes if
     they lie in the same folder, and so are single letters such as `A` and `a`."""
-    masks: bool | None = field(default=None, metadata=ADDED_LATER)
+    masks: bool | None = None
     """Whether the targets are segmentation masks. By default they are if a folder such as `masks` or `labels` lies
     beside `images`. In a mask, a palette index or a small number is the class. Gray levels at least 16 apart, colors,
     and palettes that differ between files are sorted and numbered from 0, so the levels 0, 128 and 255 become the

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import create_generator
 from fedsim.data.partitions.assignment import (
@@ -34,7 +33,7 @@ class Dirichlet(PooledDataPartition):
     """The Dirichlet concentration: 0.1 gives most clients one or two labels, and 100 is close to IID."""
     min_examples: Annotated[int, Ge(1)] = 1
     """The minimum number of examples per client. A smaller client receives random examples from the largest ones."""
-    capped: bool = field(default=False, metadata=ADDED_LATER)
+    capped: bool = False
     """Whether a client that already has the mean size gets nothing of the remaining labels, which are taken in order.
     The code of Li et al. has this cap."""
 

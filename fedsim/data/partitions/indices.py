@@ -10,7 +10,6 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.rng import Mask
 from fedsim.data.partitions.assignment import NO_CLIENT, Ints
 from fedsim.data.partitions.config import PooledDataPartition
@@ -59,7 +58,7 @@ class Indices(PooledDataPartition):
     to the dataset's separate test set. Without a separate test set, an index is a position among all examples. The
     global test set is then the `test` lists, or else the examples that no client lists, with a warning, or else
     `test_fraction` of the examples."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    encoding: str | None = None
     """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
     folder: str = field(default=".", compare=False, repr=False, metadata={"internal": True})
 

@@ -8,8 +8,8 @@ from contextlib import suppress
 import numpy as np
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.key_history import is_same_setting
 from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.config.serialization import is_same_setting
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.iid import Iid

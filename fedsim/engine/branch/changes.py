@@ -10,7 +10,7 @@ from hashlib import sha256
 from typing import Any, Literal
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.serialization import is_same_setting
+from fedsim.core.config.key_history import is_same_setting
 from fedsim.core.strategy_traits import read_traits
 from fedsim.core.update_age import read_max_update_age
 from fedsim.participation.selector import Selector, get_adaptive_selector

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Le, Lt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids
 from fedsim.models.lora.methods import LoraMethod, get_catalog
 from fedsim.models.lora.methods.base import CombiningMethod
@@ -75,10 +74,10 @@ class Lora:
     """The dropout probability for the inputs of the adapters."""
     train: tuple[str, ...] = ()
     """Modules that train in full beside the adapters, such as a new head. Names are matched as in `targets`."""
-    client_ranks: tuple[Rank, ...] | TwoLevelRanks | None = field(default=None, metadata=ADDED_LATER)
+    client_ranks: tuple[Rank, ...] | TwoLevelRanks | None = None
     """Each client's rank, at most `rank`: a list with one entry per client, or `{law: two_level, share, high, low}`. A
     client receives, trains and sends only that many components. The scale is alpha / `rank` for all."""
-    init: Literal["random", "identity"] = field(default="random", metadata=ADDED_LATER)
+    init: Literal["random", "identity"] = "random"
     """How the factor A starts: drawn from the seed, or as the first rows of the identity matrix, which suits tests."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:

@@ -16,13 +16,12 @@ FedAdam}`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
@@ -46,7 +45,7 @@ class Adam(UpdateTransform):
     """The decay rate of the moving average of squared updates."""
     tau: Annotated[float, Gt(0)] = 1e-3
     """Added to the square root of the second moment. A smaller value makes the optimizer more adaptive."""
-    initial: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
+    initial: Annotated[float, Ge(0)] = 0.0
     """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters | int) -> Moments:

@@ -14,13 +14,12 @@ reproduction in Flower's baselines does. Set `nesterov: true` for that form.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Ge, Lt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
@@ -37,7 +36,7 @@ class Momentum(UpdateTransform):
     kind: Literal["momentum"] = "momentum"
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.9
     """The momentum coefficient."""
-    nesterov: bool = field(default=False, metadata=ADDED_LATER)
+    nesterov: bool = False
     """Use Nesterov's momentum instead of the heavy ball."""
 
     def init(self, params: Parameters | int) -> Moments:

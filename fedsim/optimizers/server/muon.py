@@ -27,7 +27,7 @@ the bias or the normalization after it, and takes the filters as the rows.
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from typing import Annotated, Literal
 
@@ -36,7 +36,6 @@ from annotated_types import Ge, Lt
 from threadpoolctl import ThreadpoolController
 
 from fedsim.core.column_blocks import start_dot
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.gpu_arrays import is_on_gpu
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 from fedsim.optimizers.server.matrices import Matrix, list_tensors
@@ -54,7 +53,7 @@ class MuonBase(UpdateTransform):
     shrink: Annotated[float, Ge(0), Lt(1)] = 0.15
     """A weight decay: each matrix also moves toward zero, by this fraction of the length of its step. At 1, it
     could never grow."""
-    layout: Literal["filters_first", "filters_last"] | None = field(default=None, metadata=ADDED_LATER)
+    layout: Literal["filters_first", "filters_last"] | None = None
     """Where a tensor has its filters: first as in PyTorch, or last as in Keras and Flax. By default, the tensors' names
     and shapes decide, and a Flower deployment asks for this key if they do not."""
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.config.tagged_unions import TaggedConfigUnion
 from fedsim.participation.buffered.arrival_schedule_file import read_arrival_schedule
 
@@ -22,10 +21,10 @@ class RoundServer:
     """A synchronous server: all participants of a round train from the current model, and the server waits for them."""
 
     kind: Literal["rounds"] = "rounds"
-    examples: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    examples: Annotated[int, Ge(1)] | None = None
     """The number of training examples that the server takes at random from the clients, for a rule that runs or trains
     the model itself. No client trains on them, under any strategy."""
-    average_rounds: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    average_rounds: Annotated[int, Ge(1)] | None = None
     """Evaluate and return a running average of the server's models over about this many rounds. Clients still train
     from the latest model. Gossip keeps its own mean. See [the guide](how-to/average-model.md)."""
 
@@ -58,10 +57,10 @@ class BufferedServer:
     file: InputPath | None = None
     """Replay the client arrivals in this file instead of simulating them. `fedsim schedule` writes such files. The path
     is relative to the scenario file."""
-    examples: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    examples: Annotated[int, Ge(1)] | None = None
     """The number of training examples that the server takes at random from the clients, for a rule that runs or trains
     the model itself. No client trains on them, under any strategy."""
-    average_rounds: Annotated[int, Ge(1)] | None = field(default=None, metadata=ADDED_LATER)
+    average_rounds: Annotated[int, Ge(1)] | None = None
     """Evaluate and return a running average of the server's models over about this many rounds. Clients still train
     from the latest model. Gossip keeps its own mean. See [the guide](how-to/average-model.md)."""
 

@@ -12,7 +12,6 @@ from annotated_types import Ge, Le
 from fedsim.core import EnvironmentInfo, ParticipationProcess, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.errors import raise_first_problem
 from fedsim.participation.config import Participation
@@ -62,13 +61,11 @@ class Schedule(Participation):
     """An .npz file with the participants of each round, as `fedsim schedule` writes it, or a table of 0 and 1 (or
     true and false) with a row for each client and a column for each round. Its first row may name the rounds, and its
     first column the clients. The path is relative to the scenario file."""
-    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    client_ids: ClientIds | None = None
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER, repr=False)
+    encoding: str | None = field(default=None, repr=False)
     """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
-    known_probabilities: tuple[Annotated[float, Ge(0), Le(1)], ...] | None = field(
-        default=None, metadata=ADDED_LATER, repr=False
-    )
+    known_probabilities: tuple[Annotated[float, Ge(0), Le(1)], ...] | None = field(default=None, repr=False)
     """What a strategy with `probabilities: known` reads, with one entry per client. It does not change who takes
     part. `fedsim explain` sets it for its shuffled schedules."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le, Len, MinLen
 from fedsim.core import EnvironmentInfo, Problem, ScenarioError
 from fedsim.core.client_names import ClientIds
 from fedsim.core.config.input_files import InputPath, get_cache_folder, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
+from fedsim.core.config.key_history import list_added_keys
 from fedsim.core.errors import raise_first_problem
 from fedsim.core.rng import create_generator
 from fedsim.participation.config import Participation
@@ -86,60 +86,60 @@ class Trace(Participation):
     """Whether to repeat the trace when it ends. With `false`, no client is available afterward."""
     length_s: Annotated[float, Gt(0)] | None = None
     """The number of seconds after which the trace repeats. By default, it repeats as soon as it ends."""
-    decimal: DecimalMark | None = field(default=None, metadata=ADDED_LATER)
+    decimal: DecimalMark | None = None
     """The decimal separator in `file`. It is needed only if numbers such as 1,234 are ambiguous."""
-    client_ids: ClientIds | None = field(default=None, metadata=ADDED_LATER)
+    client_ids: ClientIds | None = None
     """Whether `file` gives the data's client names, or positions from 0. By default, names are tried first."""
-    dataset: Literal["phones", "skype"] | None = field(default=None, metadata=ADDED_LATER)
+    dataset: Literal["phones", "skype"] | None = None
     """A log from `fedsim data get`, in place of `file`."""
-    columns: LogColumns | None = field(default=None, metadata=ADDED_LATER)
+    columns: LogColumns | None = None
     """The log's columns. Usual names, such as `device`, `start` and `end`, need no key."""
-    online: Annotated[tuple[State, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    online: Annotated[tuple[State, ...], MinLen(1)] | None = None
     """The states that mean online. All others then mean offline. The usual words, 1 and 0 need no key."""
-    initially: Literal["offline", "online"] | None = field(default=None, metadata=ADDED_LATER)
+    initially: Literal["offline", "online"] | None = None
     """The state of a device before its first row, or without any row. By default, it is offline."""
-    timeout_s: Annotated[float, Gt(0)] | None = field(default=None, metadata=ADDED_LATER)
+    timeout_s: Annotated[float, Gt(0)] | None = None
     """The seconds for which a device is online after a heartbeat."""
-    time_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
+    time_unit: TimeUnit | None = None
     """The unit of times that are numbers, and of durations that have no other unit. By default, they are seconds."""
-    duration_unit: TimeUnit | None = field(default=None, metadata=ADDED_LATER)
+    duration_unit: TimeUnit | None = None
     """The unit of durations that are numbers. It goes before a unit in the column's name, and before `time_unit`.
     Without a stated unit, fedsim asks for it if the median session is over twice the usual time from one start to
     the next, or under a thousandth of it. It asks if nearly all sessions would still end before the next if they were
     60 times as long. It also asks if the times are whole minutes and the median session is under one, or if they are
     whole hours and it is under ten minutes."""
-    time_format: str | None = field(default=None, metadata=ADDED_LATER)
+    time_format: str | None = None
     """The format of dates, such as `"%d/%m/%Y %H:%M"`. It is needed only if they can be read in two ways."""
-    between: Annotated[tuple[float | str, ...], Len(2, 2)] | None = field(default=None, metadata=ADDED_LATER)
+    between: Annotated[tuple[float | str, ...], Len(2, 2)] | None = None
     """The period [FROM, TO] of the log to keep, written as in the file, or like 2024, 2024-03 or 2024-03-04."""
-    assign: Literal["names", "random"] | None = field(default=None, metadata=ADDED_LATER)
+    assign: Literal["names", "random"] | None = None
     """By default, a client follows the device of its name. With `random`, it follows one that is chosen at random."""
-    dropouts: bool = field(default=False, metadata=ADDED_LATER)
+    dropouts: bool = False
     """Whether a selected client replies only if it stays online for its simulated time under `devices`, or else for
     the whole round."""
-    pace: Literal["fixed", "ready"] = field(default="fixed", metadata=ADDED_LATER)
+    pace: Literal["fixed", "ready"] = "fixed"
     """With `fixed`, a round starts every `round_s` seconds. With `ready`, it starts at the next multiple of `round_s`
     at which the round before has ended and a client is online. See [the rules](reference/traces.md#simulated-time)."""
-    delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=ADDED_LATER)
+    delimiter: Annotated[str, Len(1, 1)] | None = None
     """The character between cells, if it is not a comma, semicolon, tab or `|`. A space means any number of spaces."""
-    encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    encoding: Annotated[str, MinLen(1)] | None = None
     """The text encoding of `file`, such as cp1252 or utf-16, if it is not UTF-8."""
-    sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    sheet: Annotated[str, MinLen(1)] | None = None
     """The sheet of an Excel workbook, if several have the log's columns."""
-    quoting: bool | None = field(default=None, metadata=ADDED_LATER)
+    quoting: bool | None = None
     """Whether quotation marks enclose cells, as in CSV. By default, this is detected."""
-    tie: Annotated[float, Ge(0), Le(1)] = field(default=0.0, metadata=ADDED_LATER)
+    tie: Annotated[float, Ge(0), Le(1)] = 0.0
     """How strongly `assign: random` gives the devices that are online least to the clients that hold certain classes,
     from 0 (not at all) to 1. See [the rules](reference/traces.md#the-tie)."""
-    rare_classes: Annotated[tuple[ClassName, ...], MinLen(1)] | None = field(default=None, metadata=ADDED_LATER)
+    rare_classes: Annotated[tuple[ClassName, ...], MinLen(1)] | None = None
     """The classes whose clients a `tie` makes rare. By default, each seed draws an order of all classes."""
-    align: Alignment | None = field(default=None, metadata=ADDED_LATER)
+    align: Alignment | None = None
     """Move each device by whole days or weeks, so that logs from different times begin together and keep their time of
     day. See [the rules](reference/traces.md#times)."""
 
     def __repr__(self) -> str:
         # `fedsim flower-app` hashes this text, so keys that are not set must not change it.
-        later = {one.name for one in fields(self) if one.name in _LATER_KEYS and one.metadata == ADDED_LATER}
+        later = list_added_keys(type(self)).keys() & _LATER_KEYS
         values = ((one, getattr(self, one.name)) for one in fields(self) if one.repr)
         shown = (
             f"{one.name}={value!r}" for one, value in values if one.name not in later or value not in (one.default, "")

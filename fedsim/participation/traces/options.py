@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.tabular.numbers import DecimalMark
 
 Column = str | Annotated[int, Ge(0)]
@@ -44,7 +43,7 @@ class LogColumns:
     state: Column | StateColumns | None = None
     """The column that says whether the device is online, or several, as in `{all: [charging, idle, wifi]}`. With `""`,
     a column of a usual name is ignored."""
-    duration: Column | None = field(default=None, metadata=ADDED_LATER)
+    duration: Column | None = None
     """The length of a session, in place of `end`: a number, or a text such as `1:30:00` or `PT90M`."""
 
     def __repr__(self) -> str:

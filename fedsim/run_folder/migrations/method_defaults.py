@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from fedsim.core.config.key_history import KEY_HISTORY
 from fedsim.run_folder.migrations.stored_run import StoredRun
 
 UNSCALED_RULES = {
@@ -23,7 +24,7 @@ def keep_method_defaults(scenario: dict[str, Any], stored: StoredRun) -> None:
     strategy = scenario["strategy"]
     is_gossip = "spectral_window" in strategy
     if is_gossip and strategy.get("preset") != "rare":
-        strategy.setdefault("mean_of", "all")
+        strategy.setdefault("mean_of", KEY_HISTORY["Gossip"]["mean_of"])
     if is_gossip:
         return
     rule = strategy.get("inner") or strategy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedsim.core.config.key_history import KEY_HISTORY
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.migrations.stored_run import StoredRun
 
@@ -30,7 +31,7 @@ def keep_former_readings(scenario: dict[str, Any], stored: StoredRun) -> None:
 def keep_scaled_categories(scenario: dict[str, Any], stored: StoredRun) -> None:
     """One-hot columns were standardized like numbers."""
     if scenario["data"]["dataset"] == "table":
-        scenario["data"]["scale_categories"] = True
+        scenario["data"]["scale_categories"] = KEY_HISTORY["TableOptions"]["scale_categories"]
 
 
 def keep_scaled_scores(scenario: dict[str, Any], stored: StoredRun) -> None:

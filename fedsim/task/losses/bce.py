@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import Ge
 
 from fedsim.core import TargetSpec
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.task.loss import OutputKind
 from fedsim.task.losses.elementwise import ElementwiseLoss
 
@@ -25,9 +24,7 @@ class Bce(ElementwiseLoss):
     """
 
     kind: Literal["bce"] = "bce"
-    pos_weight: Annotated[float, Ge(0)] | tuple[Annotated[float, Ge(0)], ...] | Literal["balanced"] | None = field(
-        default=None, metadata=ADDED_LATER
-    )
+    pos_weight: Annotated[float, Ge(0)] | tuple[Annotated[float, Ge(0)], ...] | Literal["balanced"] | None = None
     """The factor of the term -y log s(output), as in PyTorch: one number, or one for each label of an example.
     `balanced` gives each label its negatives divided by its positives, among the clients that train."""
 
