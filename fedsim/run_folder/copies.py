@@ -26,13 +26,13 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
 from fedsim.run_folder.formats.versions import FORMAT_LINE, RUN_FORMAT
-from fedsim.run_folder.kept_passwords import forget_addresses, locate_passwords
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata, keep_passwords
-from fedsim.run_folder.migrations.steps import read_stored_run
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.scenario import Scenario, dump, to_mapping
+from fedsim.scenario.migrations.steps import read_stored_run
 from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write, create_folder_atomically, hash_file, reporting_disk_errors
+from fedsim.system.kept_passwords import forget_addresses, locate_passwords
 
 
 def find_original(folder: Path) -> Path | None:

@@ -17,6 +17,7 @@ from fedsim.core.addresses import find_in_environment, hide_address_password, re
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError, ScenarioError
 from fedsim.core.file_formats import KEY
+from fedsim.core.releases import THIS_RELEASE, find_continuing_release
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
@@ -25,15 +26,13 @@ from fedsim.core.secret_options import describe_address
 from fedsim.metrics import output_paths
 from fedsim.plugins.entry_points import keeping_built_ins
 from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
-from fedsim.run_folder.kept_passwords import keep_addresses, read_kept_addresses
 from fedsim.run_folder.migrations.readings import drop_unused_hub_files
-from fedsim.run_folder.migrations.releases import THIS_RELEASE, find_continuing_release
-from fedsim.run_folder.migrations.steps import DAMAGE, migrate_scenario, read_stored_run
-from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.run_folder.trained_by import TrainedBy, continue_after
 from fedsim.scenario import Scenario, find_parent_container, to_mapping
 from fedsim.scenario.hashing import NOT_HASHED
+from fedsim.scenario.migrations.steps import DAMAGE, migrate_scenario, read_stored_run
+from fedsim.scenario.migrations.stored_run import StoredRun
 from fedsim.scenario.passwords import (
     choose_first_passwords,
     find_addresses_in_files,
@@ -43,6 +42,7 @@ from fedsim.scenario.passwords import (
 )
 from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write
+from fedsim.system.kept_passwords import keep_addresses, read_kept_addresses
 
 log = logging.getLogger("fedsim")
 

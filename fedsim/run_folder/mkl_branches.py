@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.file_formats import NewerFormatError
-from fedsim.run_folder.migrations.steps import DAMAGE, read_stored_run
+from fedsim.scenario.migrations.steps import DAMAGE, read_stored_run
 
 METADATA_KEY = "mkl_branches"
 BRANCH_KEY = "mkl_cbwr"

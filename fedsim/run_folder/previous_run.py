@@ -27,11 +27,11 @@ from fedsim.run_folder.metadata import (
     FrozenWeightsHash,
     RunMetadata,
 )
-from fedsim.run_folder.migrations.stored_run import guess_moved_scenario_folders
 from fedsim.run_folder.reader import read_settings
 from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
 from fedsim.scenario.hashing import NOT_HASHED, scenario_hash
 from fedsim.scenario.loading import load_keys
+from fedsim.scenario.migrations.stored_run import guess_moved_scenario_folders
 from fedsim.scenario.passwords import list_masked_addresses, list_missing_plugin_addresses, remember_passwords
 from fedsim.scenario.raw_scenario import Overrides
 from fedsim.scenario.serialization import map_addresses

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from fedsim.run_folder.migrations.releases import THIS_RELEASE
+from fedsim.core.releases import THIS_RELEASE
 
 
 @dataclass(frozen=True)

@@ -117,7 +117,7 @@ class FileMerger:
         root = parsed.root
         if isinstance(root, MappingNode) and not parsed.problems and is_in_run_folder(name):
             from fedsim.run_folder.metadata import recall_passwords
-            from fedsim.run_folder.migrations.steps import migrate_scenario_file
+            from fedsim.scenario.migrations.steps import migrate_scenario_file
 
             if not is_loading_saved_scenario():
                 recall_passwords(Path(folder))

@@ -7,9 +7,9 @@ import json
 
 import pytest
 
-from fedsim.run_folder.migrations.method_defaults import keep_method_defaults
-from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.scenario import from_dict, load, scenario_hash
+from fedsim.scenario.migrations.method_defaults import keep_method_defaults
+from fedsim.scenario.migrations.stored_run import StoredRun
 from tests.compat.write_files import RUNS
 
 KEYS = {

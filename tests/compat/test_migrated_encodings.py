@@ -8,8 +8,8 @@ import pytest
 
 import fedsim
 from fedsim.run_folder.metadata import RunMetadata
-from fedsim.run_folder.migrations.stored_run import StoredRun
-from fedsim.run_folder.migrations.text_encodings import write_detected_encodings
+from fedsim.scenario.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.text_encodings import write_detected_encodings
 from tests.tabular.test_encodings import FILES, describe
 
 

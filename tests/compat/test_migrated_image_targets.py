@@ -5,8 +5,8 @@ import json
 import pytest
 
 import fedsim
+from fedsim.core.releases import FORMATS
 from fedsim.run_folder.metadata import RunMetadata
-from fedsim.run_folder.migrations.releases import FORMATS
 from fedsim.scenario import load
 from tests.compat.conftest import extract
 

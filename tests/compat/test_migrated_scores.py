@@ -5,10 +5,10 @@ import json
 import pytest
 
 from fedsim.engine.experiment import build_experiment
-from fedsim.run_folder.migrations.client_files import keep_names_in_groups
-from fedsim.run_folder.migrations.scores import keep_former_task
-from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.scenario import load
+from fedsim.scenario.migrations.client_files import keep_names_in_groups
+from fedsim.scenario.migrations.scores import keep_former_task
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 
 @pytest.mark.parametrize(

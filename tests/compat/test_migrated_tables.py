@@ -11,8 +11,8 @@ from fedsim.data.fingerprints import hash_rows
 from fedsim.run_folder.formats.preprocessing import SeenExamples, write_preprocessing
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.migrations.readings import has_same_frame_rows
-from fedsim.run_folder.migrations.steps import migrate_scenario, read_stored_run
 from fedsim.scenario import from_dict
+from fedsim.scenario.migrations.steps import migrate_scenario, read_stored_run
 
 DAYS = pd.date_range("2024-01-13", periods=120)
 

@@ -17,13 +17,13 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.errors import InputsChangedError
+from fedsim.core.releases import FORMATS, RELEASES, THIS_RELEASE
 from fedsim.core.state_serialization import OUTLINE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.metadata import RunMetadata
-from fedsim.run_folder.migrations import steps
-from fedsim.run_folder.migrations.releases import FORMATS, RELEASES, THIS_RELEASE
-from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.scenario import load
+from fedsim.scenario.migrations import steps
+from fedsim.scenario.migrations.stored_run import StoredRun
 from fedsim.study.inspection.verify import verify
 from tests.compat.test_stored_runs import VERSIONS, read_files
 from tests.compat.write_files import BASE, MORE_ROUNDS, ROUNDS, TOY

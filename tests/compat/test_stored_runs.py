@@ -15,9 +15,9 @@ from fedsim.analysis.frames import read_rounds_csv
 from fedsim.cli import main
 from fedsim.clients import mkl
 from fedsim.core import ScenarioError
+from fedsim.core.releases import THIS_RELEASE
 from fedsim.metrics import METRICS
 from fedsim.metrics.spool import UndeliveredEventFile
-from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.store.database import Store
 from tests.compat import predictions
 from tests.compat.conftest import extract

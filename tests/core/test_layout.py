@@ -53,7 +53,7 @@ def test_there_are_no_import_cycles() -> None:
     imports = {name: _imported(path, modules) - {name} for name, path in modules.items()}
     assert len(imports["fedsim.engine.round.loop"]) > 5
     # The one step upward, as in pyproject.toml: every command can read a stored run's scenario.yaml.
-    imports["fedsim.scenario.base_files"] -= {"fedsim.run_folder.metadata", "fedsim.run_folder.migrations.steps"}
+    imports["fedsim.scenario.base_files"] -= {"fedsim.run_folder.metadata", "fedsim.scenario.migrations.steps"}
     assert len([*TopologicalSorter(imports).static_order()]) == len(modules)
 
 

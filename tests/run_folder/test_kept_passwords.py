@@ -12,9 +12,9 @@ from fedsim.cli import main
 from fedsim.core import addresses
 from fedsim.metrics.passwords import hide_nested_passwords
 from fedsim.run_folder.archive import read_newest_run_archive, upload_run_files
-from fedsim.run_folder.kept_passwords import locate_passwords
 from fedsim.run_folder.state import read_run_id
 from fedsim.scenario.passwords import list_addresses_to_keep, list_missing_plugin_addresses
+from fedsim.system.kept_passwords import locate_passwords
 from fedsim.system.remote_checkpoint_folder import RemoteCheckpointFolder
 
 pytestmark = pytest.mark.slow

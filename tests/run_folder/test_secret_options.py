@@ -12,9 +12,9 @@ from fedsim.cli import main
 from fedsim.core import addresses
 from fedsim.core.secret_options import is_secret
 from fedsim.metrics.sinks.tracker_helpers import flatten_settings
-from fedsim.run_folder.kept_passwords import forget_addresses, keep_addresses, locate_passwords
 from fedsim.scenario.passwords import list_addresses_to_keep
 from fedsim.store.run_folders import read_run_record
+from fedsim.system.kept_passwords import forget_addresses, keep_addresses, locate_passwords
 from tests.engine import apps
 from tests.flower.superlink import SuperLink, deploy
 

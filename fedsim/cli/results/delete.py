@@ -28,11 +28,11 @@ def delete(
 
     from fedsim.analysis.frames import choose_results_database, open_database_for_writing
     from fedsim.core.errors import ScenarioError
-    from fedsim.run_folder.kept_passwords import forget_addresses
     from fedsim.run_folder.state import read_run_id
     from fedsim.run_folder.writer import RunFolder
     from fedsim.store.deletion import plan_deletion
     from fedsim.store.tags import delete_run_rows
+    from fedsim.system.kept_passwords import forget_addresses
 
     with open_database_for_writing(choose_results_database(runs, store)) as database:
         rows, paths, kept = plan_deletion(database, runs, store)

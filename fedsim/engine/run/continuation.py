@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.core import ScenarioError
+from fedsim.core.releases import THIS_RELEASE, find_continuing_release
 from fedsim.engine.branch.point import join_cohorts
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
 from fedsim.engine.experiment import Experiment
@@ -17,7 +18,6 @@ from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.migrations.privacy_noise import planned_less_noise
 from fedsim.run_folder.migrations.readings import has_same_frame_rows, list_changed_readings
-from fedsim.run_folder.migrations.releases import THIS_RELEASE, find_continuing_release
 
 _VERSIONS = "progress.server.in_flight.versions."
 

@@ -16,11 +16,11 @@ from fedsim.models.huggingface import HuggingFace
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.reference import OBJECT_PREFIX, PluginNameWithObject
 from fedsim.run_folder.metadata import RunMetadata
-from fedsim.run_folder.migrations.stored_run import guess_moved_scenario_folders
 from fedsim.run_folder.plugin_files import find_copied_plugin, is_unchanged
 from fedsim.scenario import Scenario
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.loading import load_section, use_python_objects_as_plugins
+from fedsim.scenario.migrations.stored_run import guess_moved_scenario_folders
 
 log = logging.getLogger("fedsim")
 

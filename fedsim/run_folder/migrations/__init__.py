@@ -1,5 +1,1 @@
-"""Turn a stored run of any release into what today's fedsim would have stored for the same experiment.
-
-No other package that trains knows a release or a format number. A step changes plain dicts in memory, and writes
-nothing: a folder gets today's format only when its run is resumed. `steps` has the table of steps.
-"""
+"""Read the checkpoints, outputs and studies of earlier releases. `fedsim.scenario.migrations` reads their scenarios."""

@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping
 from functools import lru_cache
 
+from fedsim.core.releases import FORMATS, RELEASES
 from fedsim.metrics.doubts import RESCALED, suggest_probe
 from fedsim.metrics.measured.gossip import OBJECTIVE_TV
 from fedsim.metrics.measured.sampling import SAMPLING_VARIANCE
@@ -22,7 +23,6 @@ from fedsim.metrics.setting_doubts import (
     list_kinds,
 )
 from fedsim.metrics.summary_types import Summary
-from fedsim.run_folder.migrations.releases import FORMATS, RELEASES
 
 IGNORED_DESIGN = "the run began before release 0.8, and keeps an estimate that ignores its sampling design"
 IGNORED_WORK = "the run began before release 0.8, and does not count the clients' unequal local steps"

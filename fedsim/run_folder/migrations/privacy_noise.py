@@ -7,7 +7,7 @@ import numpy as np
 from fedsim.core.contracts import Vector
 from fedsim.privacy.config import ClientSidePrivacy, Privacy
 from fedsim.privacy.pld import MIN_DELTA, MIN_DELTA_PER_USE
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 
 def planned_less_noise(stored: StoredRun, privacy: Privacy | None, sampling_rates: Vector) -> bool:

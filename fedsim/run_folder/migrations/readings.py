@@ -15,8 +15,8 @@ from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.run_folder.formats.population import read_population
 from fedsim.run_folder.formats.preprocessing import SeenExamples, read_preprocessing
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.migrations.stored_run import StoredRun
-from fedsim.run_folder.migrations.tables import is_frame
+from fedsim.scenario.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.tables import is_frame
 
 _COMPARED = {
     "clients": ("clients",),

@@ -20,6 +20,7 @@ from fedsim.core.config.input_files import resolve_path
 from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import NewerFormatError
+from fedsim.core.releases import THIS_RELEASE
 from fedsim.core.run_files import (
     CHECKPOINT_FOLDER,
     CLIENT_MODELS_FILE,
@@ -42,7 +43,6 @@ from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.migrations.checkpoints import list_incomparable_arrays, list_incomparable_metrics
-from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run, require_passwords
 from fedsim.run_folder.state import read_run_id, require_scenario

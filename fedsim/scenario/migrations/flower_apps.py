@@ -7,7 +7,7 @@ from typing import Any
 
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.flower_project import find_learning_rate_option, read_flower_project
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 
 def keep_app_training(scenario: dict[str, Any], stored: StoredRun) -> None:

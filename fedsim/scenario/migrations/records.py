@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.file_formats import KEY
+from fedsim.core.releases import FORMATS, RELEASES
 from fedsim.core.run_files import CHECKPOINT_FOLDER, MANIFEST_FILE, METADATA_FILE, SCENARIO_FILE, SUMMARY_FILE
-from fedsim.run_folder.migrations.releases import FORMATS, RELEASES
 from fedsim.run_folder.state import read_json
 
 

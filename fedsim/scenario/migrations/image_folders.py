@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 
 def keep_folders_as_classes(scenario: dict[str, Any], stored: StoredRun) -> None:

@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from fedsim.core.config.key_history import KEY_HISTORY
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 UNSCALED_RULES = {
     "ace": "ACE",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 
 def keep_positions(scenario: dict[str, Any], stored: StoredRun) -> None:

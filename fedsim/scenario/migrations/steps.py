@@ -14,9 +14,10 @@ from typing import Any
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
+from fedsim.core.releases import RELEASES
 from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.run_folder.formats.versions import RUN_FORMAT
-from fedsim.run_folder.migrations import (
+from fedsim.scenario.migrations import (
     client_files,
     client_keys,
     flower_apps,
@@ -32,8 +33,7 @@ from fedsim.run_folder.migrations import (
     tables,
     text_encodings,
 )
-from fedsim.run_folder.migrations.releases import RELEASES
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 RECORD_STEPS: dict[int, list[Callable[[dict[str, Any], Path], None]]] = {
     1: [records.add_identity],

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.config.input_files import resolve_path
+from fedsim.core.releases import FORMATS
 from fedsim.core.run_files import INPUTS_FOLDER, PREPROCESSING_FILE, SCENARIO_FILE
-from fedsim.run_folder.migrations.releases import FORMATS
 from fedsim.run_folder.state import read_json
 from fedsim.scenario import find_parent_container, parse_yaml_text
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from fedsim.core.config.key_history import KEY_HISTORY
 from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 _ONE_SIDED = {"f1", "f1_binary", "recall", "precision", "average_precision"}
 

@@ -10,11 +10,11 @@ from typing import Any
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.secret_options import MASK, TOP, OptionPlace, fill_secret, name_variable, read_secret
-from fedsim.run_folder.kept_passwords import read_kept_addresses
-from fedsim.run_folder.migrations.stored_run import StoredRun
 from fedsim.scenario import find_parent_container
+from fedsim.scenario.migrations.stored_run import StoredRun
 from fedsim.scenario.raw_scenario import read_scenario
 from fedsim.scenario.yaml_tree import yaml_node_to_python_value
+from fedsim.system.kept_passwords import read_kept_addresses
 
 _NAME = re.compile(r"client[\W_]*keys?$", re.IGNORECASE)
 

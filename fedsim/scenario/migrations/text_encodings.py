@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ScenarioError
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.scenario.migrations.stored_run import StoredRun
 
 _TEXT_FILES = {
     ("dataset", "table"): ("path", "test_path"),
