@@ -102,7 +102,7 @@ def train_curves(scenario: Scenario, points: Sequence[tuple[float, float, float]
     tensors, gradients = stack.split(local), stack.split(gradient)
     state = rule.start(model.numpy(), experiment.population)
     optimizer: Any = rule.server_optimizer
-    moments = optimizer and optimizer.init(len(model))
+    moments = optimizer and optimizer.init(model)
     # A client stores its update, or SCAFFOLD's control variate, or FedAWE's model.
     stored: dict[int, Tensor] = defaultdict(lambda: initial if name == "fedawe" else zero)
     curve = [stack.score(model, data.test)]

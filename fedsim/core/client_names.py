@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Literal
 
-from fedsim.core.config.saved_scenarios import refuse_new_run
+from fedsim.core.errors import ScenarioError
 
 ClientIds = Literal["names", "positions"]
 """What the labels of a file are."""
@@ -43,8 +43,7 @@ class ClientMatch:
     def confirm(self, source: object) -> str | None:
         """Return the warning, if any. Raise ScenarioError, which names `source`, if the labels are ambiguous."""
         if self.is_ambiguous:
-            refuse_new_run(f"{source}: {self.warning}")
-            return None
+            raise ScenarioError(f"{source}: {self.warning}")
         return self.warning
 
 
@@ -64,6 +63,7 @@ class ClientNames:
     ----------
     names : the name of each position, or None if the clients have none.
     users : all users of the data, if not all of them are clients.
+    prefers_names : whether labels that fit both readings are names, as in a run that has begun with them.
 
     Examples
     --------
@@ -78,6 +78,7 @@ class ClientNames:
 
     names: tuple[str, ...] | None = None
     users: DataUsers | None = None
+    prefers_names: bool = False
 
     @classmethod
     def create(cls, names: Sequence[str] | None, users: DataUsers | None = None) -> ClientNames:
@@ -141,7 +142,7 @@ class ClientNames:
         if ids is None and by_position.count(UNKNOWN) < by_name.count(UNKNOWN):
             return ClientMatch(by_position, numbered, self._describe_positions(labels, by_position))
         warning = None
-        if ids is None and UNKNOWN not in by_position and by_position != by_name:
+        if ids is None and not self.prefers_names and UNKNOWN not in by_position and by_position != by_name:
             row = next(row for row, position in enumerate(by_position) if position != by_name[row])
             other = f"counted from 0, {labels[row].strip()} would be the client {self.names[by_position[row]]}"
             advice = "set `client_ids: names` or `client_ids: positions`"

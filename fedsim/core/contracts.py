@@ -683,3 +683,5 @@ class EnvironmentInfo:
     """A hash of the scenario's input files. Empty if they have not been hashed."""
     client_names: ClientNames = field(default=ClientNames(), kw_only=True)
     """The names that the data give the clients, by which input files refer to them."""
+    is_stored: bool = field(default=False, kw_only=True)
+    """Whether the run has begun, and so has taken the usual reading of an ambiguous log."""

@@ -3,6 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
+from fedsim.core.file_formats import VersionedFormat
+
+# The steps between the formats need the whole folder, so they are in `fedsim.scenario.migrations`.
+RUN_FORMAT = VersionedFormat("run folder", (dict,) * 12)
 RELEASES = {
     1: "0.2",
     2: "0.3",

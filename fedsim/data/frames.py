@@ -8,7 +8,6 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.errors import raise_first_problem
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
@@ -90,7 +89,7 @@ def open_frames(train: Frames, test: Frames | None, keys: Mapping[str, Any]) -> 
     InvalidPluginError : the frames do not fit together, or have no label.
     ScenarioError : the keys contradict each other, or the columns cannot be used.
     """
-    from fedsim.data.reading.table_checks import find_file_problems, find_option_problems, find_unscaled_pixels
+    from fedsim.data.reading.table_checks import find_file_problems, find_option_problems
     from fedsim.data.reading.table_columns import FILE_COLUMN
     from fedsim.data.reading.table_file import open_frame
     from fedsim.data.reading.table_parsing import list_named_columns
@@ -118,8 +117,6 @@ def open_frames(train: Frames, test: Frames | None, keys: Mapping[str, Any]) -> 
     files = (open_frame(frame, wanted, Path(name), config.decimal, parses_text=True) for name, frame in frames.items())
     config = replace(config, files=tuple(files))
     raise_first_problem("data", find_file_problems(config, "."))
-    for key, problem in find_unscaled_pixels(config, "."):
-        refuse_new_run(f"data.{key}: {problem}")
     return config
 
 
@@ -172,7 +169,7 @@ def load_frames(
     config: TableOptions, seed: int, folder: str, answers: str | None, validation: float | None
 ) -> Partitioned:
     """Call `load_table`, and log the warnings that validation gives for a file."""
-    from fedsim.data.reading.table_checks import find_split_warnings
+    from fedsim.data.reading.table_checks import find_split_warnings, find_unscaled_pixels
     from fedsim.data.reading.table_loading import load_table
 
     def warn(config: TableOptions, table: Any, split: Partitioned) -> None:
@@ -181,4 +178,6 @@ def load_frames(
                 table.announced.add(text)
                 log.warning("data.%s: warning: %s", key, text)
 
-    return load_table(config, seed, folder, answers, validation, warn)
+    return load_table(config, seed, folder, answers, validation, warn).add_ambiguities(
+        find_unscaled_pixels(config, ".")
+    )

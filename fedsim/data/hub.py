@@ -120,6 +120,7 @@ class Hub(DatasetConfig):
             data = hold_out_client_test_sets(
                 partition(rows.arrays, name, divisor=1.0, class_names=rows.class_names), self.test_per_client, seed
             )
+            data = data.add_ambiguities((key, f"{name}: {text}") for key, text in rows.ambiguities)
             return attach_lazy_example_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with tracking_dataset_memory_use():
             arrays = _load_columns(splits["train"], columns)

@@ -12,7 +12,6 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fedsim.core import FedsimError
-from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.data.lazy import Array, ExampleError, create_row_number_placeholders
 from fedsim.data.reading.arrays import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.dataset_to_arrays import (
@@ -77,6 +76,7 @@ class LazyDatasetReader:
     starts : the row number at which each dataset starts. The last entry is the total number of rows.
     targets : each dataset's labels, collected before training. An example that is read later must have the same label.
     code : the source files of the plugin that built the datasets, which may also define their transforms.
+    ambiguities : as in `Partitioned`.
     """
 
     source: str
@@ -85,6 +85,7 @@ class LazyDatasetReader:
     starts: list[int] = field(default_factory=lambda: [0])
     uses_global_generators: bool = False
     code: Mapping[str, ModuleSource] = field(default_factory=dict)
+    ambiguities: list[tuple[str, str]] = field(default_factory=list)
     augments: ClassVar[bool] = False
 
     def __getstate__(self) -> dict[str, Any]:
@@ -201,7 +202,10 @@ def prepare_datasets_for_lazy_loading(
     arrays = convert_custom_dataset_to_arrays(
         replace_with_row_numbers(datasets), ColumnNames(), client_column or CLIENT_ID_ARRAY
     )
-    return replace(arrays, has_client_ids=arrays.has_client_ids or columns.client is not None), reader
+    has_client_ids = arrays.has_client_ids or columns.client is not None
+    return replace(
+        arrays, has_client_ids=has_client_ids, ambiguities=(*reader.ambiguities, *arrays.ambiguities)
+    ), reader
 
 
 def _add_huggingface_dataset(
@@ -226,21 +230,21 @@ def _add_huggingface_dataset(
             )
         rows.names = first.names
     elif columns.features is None and len(rows.names) > 1 and not rows.transformed:
-        _reject_revealing_columns(table, rows.names, str(columns.label))
+        reader.ambiguities += _find_revealing_columns(table, rows.names, str(columns.label))
     wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))
     read = table.with_format("numpy").select_columns(wanted)[:]
     arrays = reader.add_dataset(rows, np.asarray(read[columns.label]))
     return arrays if client is None else arrays | {client_column or CLIENT_ID_ARRAY: np.asarray(read[client])}
 
 
-def _reject_revealing_columns(table: Any, names: list[str], label: str) -> None:
+def _find_revealing_columns(table: Any, names: list[str], label: str) -> Iterator[tuple[str, str]]:
     """The first rows are no proof, so the user decides whether such a column is left out."""
     from fedsim.data.reading.revealed_labels import find_revealing_columns
 
     head = table.with_format("numpy").select_columns([*names, label])[:_SEARCHED_ROWS]
     columns = {name: np.asarray(head[name], np.float64) for name in names}
     for name, reason in find_revealing_columns(columns, np.asarray(head[label]), label).items():
-        refuse_new_run(f"data.features: {name!r} ({reason}) could reveal the label; list the columns to use")
+        yield "features", f"{name!r} ({reason}) could reveal the label; list the columns to use"
 
 
 def _add_torch_dataset(

@@ -27,12 +27,13 @@ from fedsim.data.reading.arrays import (
     convert_to_channels_first,
     describe_nonfinite_value,
     detect_channels_last,
+    find_mixed_types,
     find_unscaled_pixel_problems,
     partition_arrays,
 )
 from fedsim.data.reading.content_order import ExampleOrder, order_examples
-from fedsim.data.reading.likely_codes import reject_codes_in_arrays
-from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
+from fedsim.data.reading.likely_codes import find_codes_in_arrays
+from fedsim.data.reading.normalization import Normalization, find_blurred_channels, normalize_data
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
 from fedsim.data.reading.npz_values import find_first_nonfinite, looks_like_pixels
 from fedsim.data.reading.targets import describe_invalid_target, drop_masked_labels
@@ -100,8 +101,9 @@ class Npz(DatasetConfig):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the file is missing or damaged, and for each invalid array."""
-        problems = list(self._check_headers(folder))
-        yield from problems or _find_nonfinite_arrays(resolve_path(self.path, folder))
+        path = resolve_path(self.path, folder)
+        problems = list(self._check_headers(folder)) or list(find_mixed_types(read_array_headers(path), str(path)))
+        yield from problems or _find_nonfinite_arrays(path)
 
     def _check_headers(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs for wrong names, shapes and dtypes, without loading the arrays."""
@@ -203,9 +205,9 @@ class Npz(DatasetConfig):
             is_series=self.layout in SERIES_LAYOUTS,
         )
         if self.missing_values is None:
-            reject_codes_in_arrays(examples)
+            partitioned = partitioned.add_ambiguities(find_codes_in_arrays(examples))
         if self.normalise is not None:
-            reject_blurred_channels(examples["x"], self.layout)
+            partitioned = partitioned.add_ambiguities(find_blurred_channels(examples["x"], self.layout))
         return normalize_data(
             hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise, self.layout
         )

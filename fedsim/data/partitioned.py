@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -79,6 +80,7 @@ class Partitioned:
     applied_encoding : the entries of preprocessing.json that a built-in table has already applied to `x` and `y`.
     label_scale : what returns scaled targets to their unit, for the metrics.
     text_edition : the edition from which a text was read, if it has several.
+    ambiguities : (key under `data`, message) for each guess of the reader for which a new run is refused.
 
     Examples
     --------
@@ -115,6 +117,11 @@ class Partitioned:
     applied_encoding: dict[str, Any] | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     label_scale: LabelScale | None = field(default=None, kw_only=True, metadata={"unhashed": True})
     text_edition: str = field(default="", kw_only=True, metadata={"unhashed": True})
+    ambiguities: tuple[tuple[str, str], ...] = field(default=(), kw_only=True, metadata={"unhashed": True})
+
+    def add_ambiguities(self, found: Iterable[tuple[str, str]]) -> Self:
+        """Return a copy with further `ambiguities`."""
+        return replace(self, ambiguities=(*self.ambiguities, *found))
 
     @property
     def num_clients(self) -> int:

@@ -18,7 +18,6 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
@@ -45,8 +44,8 @@ from fedsim.data.reading.dataset_to_arrays import (
     has_named_columns,
 )
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
-from fedsim.data.reading.likely_codes import reject_codes_in_arrays
-from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
+from fedsim.data.reading.likely_codes import find_codes_in_arrays
+from fedsim.data.reading.normalization import Normalization, find_blurred_channels, normalize_data
 from fedsim.data.reading.table_options import FrameTable, TableOptions
 from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_client_data import SeededClientData
@@ -130,7 +129,7 @@ class CustomData(DatasetConfig, ABC):
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
         """Get the examples from the user's code and partition them."""
-        data = read_custom_data(self, seed, folder)
+        data, _ = read_custom_data(self, seed, folder)
         return load_frames(data, seed, folder, None, None) if isinstance(data, FrameTable) else data
 
 
@@ -147,8 +146,13 @@ _CustomDataWithTableKeys = make_dataclass(
 _CustomDataWithTableKeys.__module__ = __name__
 
 
-def read_custom_data(config: CustomData, seed: int, folder: str) -> ClientData | FrameTable:
-    """Call the user's code. Return its frames as a table that has yet to be split, or else its partitioned examples."""
+def read_custom_data(
+    config: CustomData, seed: int, folder: str
+) -> tuple[ClientData | FrameTable, list[tuple[str, str]]]:
+    """Call the user's code. Return its frames as a table that has yet to be split, or else its partitioned examples.
+
+    Also return (key, message) for each problem for which a new run is refused.
+    """
     assert isinstance(config, PluginConfig), "the extension point creates all subclasses"
     plugin_ref = config.plugin_ref
     # A Dataset also runs user code while its items are read.
@@ -157,14 +161,33 @@ def read_custom_data(config: CustomData, seed: int, folder: str) -> ClientData |
         with _naming_plugin(plugin_ref):
             frames = None if get_builtin_data_option(config, "lazy") else find_frames(returned)
             if frames is not None:
-                return open_frames(*frames, _list_frame_keys(config))
+                return open_frames(*frames, _list_frame_keys(config)), []
         _reject_table_keys(config, plugin_ref)
         data = to_client_data(config, plugin_ref, returned, seed)
-        empty_clients = np.flatnonzero(np.asarray(data.num_examples) == 0)
-    if len(empty_clients) and not is_loading_saved_scenario():
-        text = f"client {empty_clients[0]} has no examples to train on; leave it out"
-        raise ScenarioError(f"data.dataset: {_describe_dataset_plugin(plugin_ref)}: {text}")
-    return data
+        return data, list(_find_ambiguities(config, plugin_ref, returned, data))
+
+
+def _find_ambiguities(
+    config: CustomData, plugin_ref: PluginRef, returned: Any, data: ClientData
+) -> Iterator[tuple[str, str]]:
+    source = _describe_dataset_plugin(plugin_ref)
+    for option in fields(CustomData) if _is_client_data(returned) else ():
+        used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_plugin_option_names(config))
+        # A stored scenario has these values, which ask for nothing.
+        used |= (option.name, getattr(config, option.name)) in (("split_by", "random"), ("gap", 0))
+        if not used and getattr(config, option.name) != option.default:
+            text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
+            yield option.name, text
+    for key, text in data.ambiguities if isinstance(data, Partitioned) else ():
+        yield "dataset" if key == "path" else key, text
+    if isinstance(data, SeededClientData) and (reason := data.explain_unrepeatable()):
+        yield "dataset", f"{source}: {reason}"
+    if len(empty := np.flatnonzero(np.asarray(data.num_examples) == 0)):
+        yield "dataset", f"{source}: client {empty[0]} has no examples to train on; leave it out"
+
+
+def _is_client_data(returned: Any) -> bool:
+    return hasattr(returned, "rows") and hasattr(returned, "num_clients")
 
 
 def _list_frame_keys(config: CustomData) -> dict[str, Any]:
@@ -208,12 +231,14 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
     ScenarioError : the result holds no examples, its arrays are inconsistent, or the section's keys do not fit it.
     """
     source = _describe_dataset_plugin(plugin_ref)
-    if hasattr(returned, "rows") and hasattr(returned, "num_clients"):
+    if _is_client_data(returned):
         lacking = [name for name in CLIENT_DATA_ATTRIBUTES if not hasattr(returned, name)]
         if lacking:
             text = f"returns client data that lack {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
-        return _seed_custom_data_augmentation(_check_custom_client_data(config, plugin_ref, returned), plugin_ref, seed)
+        data = _check_custom_client_data(config, plugin_ref, returned)
+        # The user's own class may augment its examples at random.
+        return data if isinstance(data, Partitioned | QuadraticData) else SeededClientData(data, seed)
     columns = ColumnNames(**{name: get_builtin_data_option(config, name) for name in COLUMN_KEYS})
     client_column = config.partition.id_column
     if find_domains(config.partition) and columns.client is None and has_named_columns(returned):
@@ -240,9 +265,10 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, returned: Any, see
         examples = replace(examples, arrays=convert_to_channels_first(examples.arrays, layout))
         partitioned = _partition_examples(config, source, examples, seed, is_series=layout in SERIES_LAYOUTS)
         if getattr(config, "missing_values", None) is None:
-            reject_codes_in_arrays(examples.arrays)
+            partitioned = partitioned.add_ambiguities(find_codes_in_arrays(examples.arrays))
         if config.normalise is not None:
-            reject_blurred_channels(examples.arrays["x"], layout, examples.feature_names)
+            blurred = find_blurred_channels(examples.arrays["x"], layout, examples.feature_names)
+            partitioned = partitioned.add_ambiguities(blurred)
         return normalize_data(partitioned, config.normalise, layout)
 
 
@@ -296,16 +322,6 @@ def _partition_lazy_data(
     )
 
 
-def _seed_custom_data_augmentation(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
-    """Wrap a custom dataset so that its random augmentation is seeded. Return a built-in dataset unchanged."""
-    if isinstance(data, Partitioned | QuadraticData):
-        return data
-    seeded = SeededClientData(data, seed)
-    if not is_loading_saved_scenario():
-        seeded.check_repeatable(_describe_dataset_plugin(plugin_ref))
-    return seeded
-
-
 def _pop_client_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
     """Remove and return the mask that marks which examples of a custom dataset form the clients' local test sets.
 
@@ -335,13 +351,6 @@ def _check_custom_client_data(config: CustomData, plugin_ref: PluginRef, returne
     if config.clients not in (None, returned.num_clients):
         text = f"returns data for {returned.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.location}: {text}")
-    for option in fields(CustomData):
-        used = option.name in ("dataset", "normalise", *DATASET_ARGUMENTS, *_get_plugin_option_names(config))
-        # A stored scenario has these values, which ask for nothing.
-        used |= (option.name, getattr(config, option.name)) in (("split_by", "random"), ("gap", 0))
-        if not used and not is_loading_saved_scenario() and getattr(config, option.name) != option.default:
-            text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
-            raise ScenarioError(f"data.{option.name}: {text}")
     if config.normalise is None:
         return returned
     if not isinstance(returned, Partitioned):
@@ -389,9 +398,10 @@ def _partition_examples(
     if config.clients is None and not isinstance(partition, Natural):
         text = "is required, because the examples have no client IDs; in Python, write"
         raise ScenarioError(f"data.clients: {text} data={{'dataset': ..., 'clients': 20}}")
-    if "test" in arrays and not isinstance(partition, Natural) and not is_loading_saved_scenario():
+    ambiguities = [(key, f"{source}: {text}" if key == "path" else text) for key, text in examples.ambiguities]
+    if "test" in arrays and not isinstance(partition, Natural):
         text = "`test` marks the clients' local test rows, but there is no `client` array with client IDs"
-        raise ScenarioError(f"data.dataset: {source}: {text}; for a global test set, give x_test and y_test")
+        ambiguities.append(("path", f"{source}: {text}; for a global test set, give x_test and y_test"))
     split_by = get_builtin_data_option(config, "split_by")
     gap = get_builtin_data_option(config, "gap") or 0
     raise_first_problem("data", find_split_problems(split_by, gap, partition))
@@ -411,7 +421,7 @@ def _partition_examples(
         time_gap=gap if split_by == "time" else None,
         is_series=is_series,
         columns=examples.feature_names,
-    )
+    ).add_ambiguities(ambiguities)
     if test_mask is not None:
         return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
     return hold_out_client_test_sets(pooled, config.test_per_client, seed)

@@ -14,7 +14,7 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import ClientData, Examples, ScenarioError, rng
+from fedsim.core import ClientData, Examples, rng
 from fedsim.core.data import get_own_test
 from fedsim.plugins.dataset_hash import as_array
 from fedsim.plugins.errors import format_error
@@ -108,15 +108,8 @@ class SeededClientData:
             examples = self._read_examples_from_user_data(clients, positions)
             return examples, get_random_generator_states() != before
 
-    def check_repeatable(self, source: str) -> None:
-        """Check that a custom dataset's `rows()` method returns the same examples when it is called twice.
-
-        This rejects randomness that fedsim cannot seed. `source` is the dataset's name in the error message.
-
-        Raises
-        ------
-        ScenarioError : two identical calls return different examples, or `rows()` creates an unseeded generator.
-        """
+    def explain_unrepeatable(self) -> str | None:
+        """Return the problem if `rows()` does not give the same examples when it is called twice."""
         remedy = "draw from the global generators (np.random, random, torch), which fedsim seeds for each batch"
         counts = np.asarray(self._data.num_examples)
         clients = np.unique(np.linspace(0, len(counts) - 1, _NUM_CHECKED_CLIENTS).astype(np.int64))
@@ -129,16 +122,17 @@ class SeededClientData:
                     _convert_examples_to_bytes(self.read_and_detect_randomness(clients, positions)[0]) for _ in range(3)
                 )
         except UnseededError as error:
-            raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error
+            return f"{format_error(error)}; in rows(), {remedy}"
         except _NoExamplesError as error:
-            raise ScenarioError(f"data.dataset: {source}: {error}") from error
+            return str(error)
         except Exception:  # Training reports this error for the client that causes it.
-            return
+            return None
         if first != second:
-            raise ScenarioError(
-                f"data.dataset: {source}: rows() returns different examples for the same request, so the run could "
+            return (
+                "rows() returns different examples for the same request, so the run could "
                 f"not be reproduced or resumed; do not keep a generator or a counter in the data, but {remedy}"
             )
+        return None
 
 
 class _NoExamplesError(TypeError):

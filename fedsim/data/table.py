@@ -41,8 +41,9 @@ class Table(TableOptions):
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Read the table files, and yield a (scenario key, error message) pair if they cannot be used."""
         from fedsim.data.reading.table_checks import find_file_problems
+        from fedsim.data.reading.table_parsing import list_ambiguities, parse_table
 
-        yield from find_file_problems(self, folder)
+        yield from list(find_file_problems(self, folder)) or list_ambiguities(self, parse_table(self, folder))[:1]
 
     def find_scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the features look like unscaled pixels."""

@@ -13,7 +13,6 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
@@ -87,9 +86,18 @@ class Text(DatasetConfig):
                 f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
                 f"{len(parts)} parts; remove `clients`"
             )
-        return TokenWindowSplitter(
+        data = TokenWindowSplitter(
             self.window, self.stride or self.window, self.test_fraction, self.targets
         ).build_client_data(parts, size, str(path))
+        if (
+            self.client is not None
+            and len(parts) == 1
+            and not self.is_token_id_file
+            and self.client not in _read_text(path, self.encoding)
+        ):
+            problem = f"the separator {self.client!r} does not occur in {path}"
+            return data.add_ambiguities([("client", f"{problem}; write any line break in it as '\\n'")])
+        return data
 
     @property
     def is_token_id_file(self) -> bool:
@@ -99,11 +107,6 @@ class Text(DatasetConfig):
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
         """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
         text = _read_text(path, self.encoding)
-        if self.client is not None and self.client not in text and not is_loading_saved_scenario():
-            raise ScenarioError(
-                f"data.client: the separator {self.client!r} does not occur in {path}; write any line break in it "
-                "as '\\n'"
-            )
         # The line breaks around a separator are not part of the text.
         texts = [part.strip("\n") for part in text.split(self.client)] if self.client else [text]
         texts = [part for part in texts if part]

@@ -36,7 +36,7 @@ from fedsim.scenario.plugins import build_run_catalog
 from fedsim.scenario.serialization import map_addresses
 from fedsim.server.base import RoundResult
 from fedsim.server.update_variance import compute_squared_norm, measure_update_variance
-from fedsim.store.service_sink import check_service_token
+from fedsim.store.service_sink import check_service_token, open_sinks
 from fedsim.store.sink import DatabaseSink
 from fedsim.system.versions import read_package_versions
 
@@ -79,7 +79,7 @@ class Reporter:
         if not deployment.rounds:
             check_service_token(scenario.metrics.service, scenario.metrics.token_env)
         hide_log(path, scenario.metrics.sinks)
-        sinks = [*scenario.metrics.open(path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
+        sinks = [*open_sinks(scenario.metrics, path), DatabaseSink(self._description["store"], path / SPOOL_FILE)]
         spread = "consensus_distance" if isinstance(scenario.strategy, PeerRule) else "update_variance"
         self._catalog = build_run_catalog(scenario)
         self._csv = deployment.folder.open_rounds((*COLUMNS, spread), self._catalog)

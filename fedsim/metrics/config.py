@@ -6,12 +6,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from fedsim.core.config.catalog import discover_config_classes
 from fedsim.core.config.tagged_unions import OneOf
 from fedsim.core.errors import ScenarioError
-from fedsim.core.run_files import SERVICE_SPOOL_FILE
 from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import (
@@ -21,9 +20,6 @@ from fedsim.plugins.extension_point import (
     read_plugin_options,
 )
 from fedsim.plugins.reference import PluginRef
-
-if TYPE_CHECKING:
-    from fedsim.metrics.sinks.base import Sink
 
 
 @cache
@@ -121,19 +117,3 @@ class MetricsConfig:
                 yield "service", str(error).removeprefix("metrics.service: ")
         elif self.token_env is not None:
             yield "token_env", "has no effect without `service`; set `service` or remove this key"
-
-    def open(self, run_folder: Path) -> list[Sink]:
-        """Open and return a run's additional destinations for metrics: the configured sinks and the remote service.
-
-        Raises
-        ------
-        ScenarioError : the environment variable with the service's access token is not set, or a required package is
-            not installed.
-        """
-        from fedsim.store.service_sink import HttpSink, read_access_token
-
-        opened = [sink.open(run_folder) for sink in self.sinks]
-        if self.service is not None:
-            token = read_access_token(self.token_env)
-            opened.append(HttpSink(self.service, run_folder / SERVICE_SPOOL_FILE, token=token))
-        return opened

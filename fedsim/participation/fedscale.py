@@ -21,7 +21,6 @@ import numpy as np
 
 from fedsim.core import EnvironmentInfo, ScenarioError
 from fedsim.core.client_names import ClientIds
-from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.membership import get_file_scope
 from fedsim.participation.traces.log import DeviceLog, hash_file
@@ -138,9 +137,9 @@ def _choose_devices(path: Path, entries: Entries, world: EnvironmentInfo, ids: C
     if missing:
         return in_turn
     by_name = [entry_of[client] for client in clients]
-    if ids is None and by_name != in_turn:
+    if ids is None and not names.prefers_names and by_name != in_turn:
         advice = "set `client_ids: names`, or `client_ids: positions` to take the devices in turn"
-        refuse_new_run(f"{path}: its keys may be the data's client names; {advice}")
+        raise ScenarioError(f"{path}: its keys may be the data's client names; {advice}")
     return by_name
 
 

@@ -90,6 +90,7 @@ class GroupEnvironment(EnvironmentInfo):
             outer.folder,
             outer.input_hash,
             client_names=outer.client_names.select(members.tolist()),
+            is_stored=outer.is_stored,
             outer=outer,
             members=members,
         )

@@ -26,7 +26,6 @@ from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 from fedsim.core import NoCheckpointError
 from fedsim.core.addresses import hide_address_password, remember_password
 from fedsim.core.config.input_files import FOLDER_SUFFIX, HashedInputFile, resolve_local_path, resolve_path
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import (
     BRANCH_FILE,
     CLIENT_VALUES,
@@ -40,7 +39,8 @@ from fedsim.core.run_files import (
 from fedsim.run_folder.formats.event_log import locate_file
 from fedsim.run_folder.formats.versions import FORMAT_LINE
 from fedsim.run_folder.metadata import RunMetadata
-from fedsim.scenario import dump, find_parent_container, load
+from fedsim.scenario import dump, find_parent_container
+from fedsim.scenario.loading import load_stored
 from fedsim.scenario.passwords import find_addresses_in_files
 from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.system.files import (
@@ -136,8 +136,8 @@ def restore_run_files(run: RemoteCheckpointFolder, files: dict[str, bytes], fold
             overrides += _build_input_path_overrides(metadata, index["home"], folder / INPUTS_FOLDER)
     try:
         if overrides:
-            with loading_saved_scenario(), RunMetadata.read(folder).keeping_its_built_ins():
-                scenario = load(folder / SCENARIO_FILE, overrides)
+            with RunMetadata.read(folder).keeping_its_built_ins():
+                scenario = load_stored(folder / SCENARIO_FILE, overrides)
             atomic_write(folder / SCENARIO_FILE, (FORMAT_LINE + dump(hide_scenario_passwords(scenario))).encode())
     except BaseException:  # A folder whose scenario has the old paths would look complete to a second attempt.
         shutil.rmtree(folder, ignore_errors=True)

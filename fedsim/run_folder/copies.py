@@ -11,6 +11,7 @@ from typing import Any, Unpack
 
 from fedsim.core.addresses import hide_address_password
 from fedsim.core.file_formats import KEY
+from fedsim.core.releases import RUN_FORMAT
 from fedsim.core.run_files import (
     BACKUP_FOLDER,
     CHECKPOINT_FOLDER,
@@ -25,7 +26,7 @@ from fedsim.core.run_files import (
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import CHECKSUMS_KEY, compute_file_checksums
 from fedsim.run_folder.formats.summary import is_summary_modified, read_summary, write_summary
-from fedsim.run_folder.formats.versions import FORMAT_LINE, RUN_FORMAT
+from fedsim.run_folder.formats.versions import FORMAT_LINE
 from fedsim.run_folder.metadata import METADATA_ERRORS, RunMetadata, keep_passwords
 from fedsim.run_folder.state import read_json, read_run_id
 from fedsim.scenario import Scenario, dump, to_mapping

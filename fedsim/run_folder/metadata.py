@@ -13,11 +13,11 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.addresses import find_in_environment, hide_address_password, remember_password, restore_password
+from fedsim.core.addresses import find_in_environment, hide_address_password, restore_password
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError, ScenarioError
 from fedsim.core.file_formats import KEY
-from fedsim.core.releases import THIS_RELEASE, find_continuing_release
+from fedsim.core.releases import RUN_FORMAT, THIS_RELEASE, find_continuing_release
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
@@ -25,7 +25,7 @@ from fedsim.core.run_files import (
 from fedsim.core.secret_options import describe_address
 from fedsim.metrics import output_paths
 from fedsim.plugins.entry_points import keeping_built_ins
-from fedsim.run_folder.formats.versions import RESULTS_VERSION, RUN_FORMAT
+from fedsim.run_folder.formats.versions import RESULTS_VERSION
 from fedsim.run_folder.migrations.readings import drop_unused_hub_files
 from fedsim.run_folder.mkl_branches import METADATA_KEY, MklBranches
 from fedsim.run_folder.trained_by import TrainedBy, continue_after
@@ -38,11 +38,11 @@ from fedsim.scenario.passwords import (
     find_addresses_in_files,
     list_addresses_to_keep,
     list_masked_addresses,
-    read_passwords,
+    recall_passwords,
 )
 from fedsim.scenario.serialization import hide_scenario_passwords, map_addresses
 from fedsim.system.files import atomic_write
-from fedsim.system.kept_passwords import keep_addresses, read_kept_addresses
+from fedsim.system.kept_passwords import keep_addresses
 
 log = logging.getLogger("fedsim")
 
@@ -129,12 +129,6 @@ def read_trained_by(folder: Path) -> tuple[TrainedBy, ...]:
     return ()
 
 
-def recall_passwords(folder: Path) -> None:
-    """Let this process know the passwords of the run in a folder, unless its metadata are damaged."""
-    with suppress(*METADATA_ERRORS):
-        RunMetadata.read(folder).find_passwords(folder)
-
-
 def hide_new_passwords(scenario: Scenario, folder: Path) -> Scenario:
     """Mask a scenario's passwords, except those that the run's folder holds already, which may be their only copy."""
     hidden = hide_scenario_passwords(scenario)
@@ -153,7 +147,7 @@ def keep_passwords(folder: Path, scenario: Scenario, *, is_new: bool = True) -> 
         addresses = [one for one in addresses if find_in_environment(hide_address_password(one)) != one]
     if addresses:
         metadata = RunMetadata.read(folder)
-        found = choose_first_passwords(find_addresses_in_files(metadata._list_scenario_files(folder)))
+        found = choose_first_passwords(find_addresses_in_files(metadata.stored.list_scenario_files()))
         keep_addresses(metadata.run, [address for address in addresses if address not in found.values()])
 
 
@@ -273,24 +267,9 @@ class RunMetadata:
             if part.release != THIS_RELEASE and part.first_round <= last and end > after
         ]
 
-    def find_passwords(self, folder: Path) -> None:
-        """Let this process know the run's passwords: those that were kept for it, and those of its scenario file."""
-        # The file, or another run of this process, may have the same address with another token.
-        for address in read_kept_addresses(self.run):
-            remember_password(find_in_environment(hide_address_password(address)) or address)
-        read_passwords(list_masked_addresses(self.scenario), self._list_scenario_files(folder))
-
-    def _list_scenario_files(self, folder: Path) -> Iterator[Path]:
-        yield folder / SCENARIO_FILE
-        before = Path(self.scenario["folder"])
-        if isinstance(self.scenario_file, str) and os.path.isfile(self.scenario_file):
-            yield Path(self.scenario_file)
-            return
-        # Release 0.10 and a study's workers record only the file's folder, which may have moved with the run.
-        moved = before if self.folder is None else folder.absolute() / os.path.relpath(before, self.folder)
-        for place in (before, Path(os.path.normpath(moved))):
-            files = [path for path in place.glob("*") if path.suffix in (".yaml", ".yml", ".json") and path.is_file()]
-            yield from sorted(files, key=os.path.getmtime, reverse=True)
+    def find_passwords(self) -> None:
+        """Let this process know the run's passwords."""
+        recall_passwords(self.stored, self.scenario)
 
     def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInputFile]) -> None:
         """Raise InputsChangedError if an input file of a run, such as its dataset, has changed since the run began."""

@@ -13,7 +13,6 @@ from typing import Any
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, rehash_input_files
 from fedsim.core.config.key_history import is_same_setting
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
@@ -28,9 +27,9 @@ from fedsim.run_folder.metadata import (
     RunMetadata,
 )
 from fedsim.run_folder.reader import read_settings
-from fedsim.scenario import Scenario, find_parent_container, from_dict, hash_input_files, load, override, to_mapping
+from fedsim.scenario import Scenario, find_parent_container, hash_input_files, override, to_mapping
 from fedsim.scenario.hashing import NOT_HASHED, scenario_hash
-from fedsim.scenario.loading import load_keys
+from fedsim.scenario.loading import from_stored_dict, load_stored
 from fedsim.scenario.migrations.stored_run import guess_moved_scenario_folders
 from fedsim.scenario.passwords import list_masked_addresses, list_missing_plugin_addresses, remember_passwords
 from fedsim.scenario.raw_scenario import Overrides
@@ -91,7 +90,7 @@ def explain_missing_passwords(folder: Path, overrides: Overrides = (), command: 
     missing = []
     # `read_previous_run` reports a damaged folder.
     with suppress(*METADATA_ERRORS):
-        RunMetadata.read(folder).find_passwords(folder)
+        RunMetadata.read(folder).find_passwords()
         remember_passwords(overrides)
         missing = list_missing_plugin_addresses(read_settings(folder))
     return "\n".join(_explain_missing_password(folder, address, command) for address in missing)
@@ -131,14 +130,14 @@ def read_previous_run(folder: Path) -> PreviousRun:
         raise ScenarioError(
             f"{folder}: cannot be resumed, because its {METADATA_FILE} is missing or damaged"
         ) from error
-    metadata.find_passwords(folder)
+    metadata.find_passwords()
     with metadata.naming_its_release():
         now, inputs = load_stored_scenario(folder, metadata)
     scenario_folder = now.folder if metadata.inputs or inputs else metadata.scenario["folder"]
     try:
         settings = {**metadata.update_input_paths(now, inputs), "folder": scenario_folder}
-        with loading_saved_scenario(), metadata.keeping_its_built_ins():
-            before = from_dict(settings, folder=scenario_folder)
+        with metadata.keeping_its_built_ins():
+            before = from_stored_dict(settings, scenario_folder)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, because its {METADATA_FILE} is damaged") from error
     lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
@@ -196,9 +195,8 @@ def load_stored_scenario(
 def _load_scenario_and_hash_inputs(
     folder: Path, metadata: RunMetadata, keys: Collection[str] | None, overrides: Overrides = ()
 ) -> tuple[Scenario, tuple[HashedInputFile, ...]]:
-    with loading_saved_scenario(), metadata.keeping_its_built_ins():
-        path = folder / SCENARIO_FILE
-        scenario = load(path, overrides) if keys is None else load_keys(path, keys, overrides)
+    with metadata.keeping_its_built_ins():
+        scenario = load_stored(folder / SCENARIO_FILE, overrides, keys)
         return scenario, hash_input_files(scenario, metadata.inputs or ())
 
 

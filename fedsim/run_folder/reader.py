@@ -15,6 +15,7 @@ from typing import Any
 import numpy.typing as npt
 
 from fedsim.core.errors import ScenarioError
+from fedsim.core.releases import RUN_FORMAT
 from fedsim.core.run_files import DEPLOYMENT_FILE, EVENT_LOG, METADATA_FILE, SCENARIO_FILE, SPOOL_FILE
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.spool import HEADER_START
@@ -22,7 +23,6 @@ from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.checksums import is_log_intact
 from fedsim.run_folder.formats.event_log import decode_line, locate_file
 from fedsim.run_folder.formats.rounds import read_cells, read_round_events
-from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.state import read_ending, read_json, read_run_id
 
 _SCENARIO_HEADER = re.compile(r"\A(?:# .*: .*\n)*")

@@ -7,11 +7,9 @@ tells a killed run from one that trains, and a reader does not take it, because 
 
 from __future__ import annotations
 
-import json
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import (
@@ -30,6 +28,7 @@ from fedsim.metrics.event_json import event_from_json
 from fedsim.metrics.summary_types import Summary
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.system.files import is_temporary_name
+from fedsim.system.files import read_json as read_json
 
 FINISHED_STATUSES = ("completed", "stopped", "diverged")
 """The statuses of a run that has nothing left to resume."""
@@ -95,11 +94,3 @@ def require_scenario(folder: Path) -> None:
 def has_undelivered_events(folder: str | Path) -> bool:
     """Return whether some of a run's results have yet to reach its database."""
     return os.access(f"{folder}/{SPOOL_FILE}", os.F_OK)
-
-
-def read_json(path: Path) -> dict[str, Any]:
-    """Return the object in a JSON file, or {} if the file is missing or damaged."""
-    with suppress(OSError, ValueError, RecursionError):
-        if isinstance(content := json.loads(path.read_bytes()), dict):
-            return content
-    return {}

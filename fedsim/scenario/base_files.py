@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from pathlib import Path
@@ -12,14 +13,14 @@ from typing import Any
 from fedsim.core import Problem
 from fedsim.core.config.annotations import get_container_item_type
 from fedsim.core.config.input_files import get_input_path_marker, resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.changes import record_file
 from fedsim.scenario.checks.compare_entries import remove_scenario_sections
 from fedsim.scenario.error_messages import format_value
 from fedsim.scenario.history import History
+from fedsim.scenario.migrations.steps import DAMAGE, migrate_scenario_file, read_stored_run
 from fedsim.scenario.override_merging import merge_yaml_trees
+from fedsim.scenario.passwords import is_in_run_folder, recall_passwords
 from fedsim.scenario.path_variables import (
     expand_path,
     get_folder_for_relative_paths,
@@ -64,8 +65,8 @@ class FileMerger:
     So a file that two bases share cannot undo what the first of them changed.
     """
 
-    def __init__(self) -> None:
-        self.report = ValidationContext()
+    def __init__(self, *, is_stored: bool) -> None:
+        self.report = ValidationContext(is_stored=is_stored)
         self.history = History()
         self.complete = True
 
@@ -116,13 +117,12 @@ class FileMerger:
         self.complete &= parsed.complete
         root = parsed.root
         if isinstance(root, MappingNode) and not parsed.problems and is_in_run_folder(name):
-            from fedsim.run_folder.metadata import recall_passwords
-            from fedsim.scenario.migrations.steps import migrate_scenario_file
-
-            if not is_loading_saved_scenario():
-                recall_passwords(Path(folder))
+            if not self.report.is_stored:
+                with suppress(*DAMAGE):
+                    stored = read_stored_run(Path(folder))
+                    recall_passwords(stored, stored.record["scenario"])
             root = update_yaml_node(root, migrate_scenario_file(yaml_node_to_python_value(root), Path(folder)))
-        if root is not None and (is_loading_saved_scenario() or is_in_run_folder(name)):
+        if root is not None and (self.report.is_stored or is_in_run_folder(name)):
             root = mark_verbatim(root)
         if isinstance(root, MappingNode):
             listed = root.entries["extends"].node if "extends" in root.entries else ListNode((), root.location)
@@ -156,12 +156,6 @@ class FileMerger:
     def _reject(self, node: Node, message: str) -> None:
         self.report.add_problem(node.location, ("extends",), message)
         self.complete = False
-
-
-def is_in_run_folder(file: str) -> bool:
-    """Return whether a file is the stored scenario of a run."""
-    folder, name = os.path.split(file)
-    return name == SCENARIO_FILE and os.path.exists(Path(folder, METADATA_FILE))
 
 
 def read_yaml_file(file: str, source: SourceKind) -> document.ParsedYamlDocument:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.plugins.type_hints import get_annotations
 
 _KEYS_BY_LIMIT = {
@@ -24,9 +23,9 @@ COUNT_LIMITS = {key: limit for limit, keys in _KEYS_BY_LIMIT.items() for key in 
 
 
 def check_count_limits(cls: type, values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for each count beyond its limit. A plugin's own options and stored runs have none."""
+    """Yield (key, message) for each count beyond its limit. A plugin's own options have none."""
     for key, value in values.items():
-        if key not in COUNT_LIMITS or is_loading_saved_scenario():
+        if key not in COUNT_LIMITS:
             continue
         counts = [count for count in (value if isinstance(value, tuple) else (value,)) if isinstance(count, int)]
         if max(counts, default=0) > COUNT_LIMITS[key] and _is_built_in(cls, key):

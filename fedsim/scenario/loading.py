@@ -13,7 +13,6 @@ from math import prod
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.metrics.registry import explain_unrankable_metric
 from fedsim.plugins.reference import (
     OBJECT_PREFIX,
@@ -135,19 +134,40 @@ def rebuild(mapping: Mapping[str, Any], folder: str, references: Mapping[KeyPath
     )
 
 
-def load_keys(path: str | os.PathLike[str], keys: Collection[str], overrides: Overrides) -> Scenario:
-    """Load some top-level keys of a stored scenario. The others get their defaults, so their files are not needed."""
-    raw = read_scenario(path, overrides)
-    tree = raw.tree and compare_entries.remove_scenario_sections(raw.tree, *(raw.tree.entries.keys() - {*keys}))
-    return _validate_scenario(_resolve_python_object_references(replace(raw, tree=tree)))
+def load_stored(
+    path: str | os.PathLike[str], overrides: Overrides = (), keys: Collection[str] | None = None
+) -> Scenario:
+    """Load the scenario of a run that has begun, even if a new run with it would be refused.
+
+    With `keys`, the other top-level keys get their defaults, so their files are not needed.
+    """
+    raw = read_scenario(path, overrides, is_stored=True)
+    if keys is not None and raw.tree is not None:
+        others = raw.tree.entries.keys() - {*keys}
+        raw = replace(raw, tree=compare_entries.remove_scenario_sections(raw.tree, *others))
+    return _validate_scenario(_resolve_python_object_references(raw))
 
 
-def load_section(key: str, section: Mapping[str, Any], folder: str, overrides: Overrides = ()) -> Any:
-    """Build the config of one section of a stored scenario. No other section's files or plugins are needed."""
-    raw = _resolve_python_object_references(read_scenario_from_mapping({key: section}, overrides, folder, {}))
+def from_stored_dict(mapping: Mapping[str, Any], folder: str) -> Scenario:
+    """Do what `load_stored` does for the scenario in a run's record."""
+    raw = read_scenario_from_mapping(mapping, (), folder, is_stored=True)
+    return _validate_scenario(_resolve_python_object_references(raw))
+
+
+def override_stored(scenario: Scenario, overrides: Overrides) -> Scenario:
+    """Do what `override` does, even if a new run with the result would be refused."""
+    return _validate_scenario(_reload_scenario_with_overrides(scenario, overrides, is_stored=True))
+
+
+def load_section(
+    key: str, section: Mapping[str, Any], folder: str, overrides: Overrides = (), *, is_stored: bool = True
+) -> Any:
+    """Build one section's config, by default of a stored scenario. No other section's files or plugins are needed."""
+    raw = read_scenario_from_mapping({key: section}, overrides, folder, {}, is_stored=is_stored)
+    raw = _resolve_python_object_references(raw)
     assert raw.tree is not None
     entry = raw.tree.entries[key]
-    report = ValidationContext(list(raw.problems), folder=folder)
+    report = ValidationContext(list(raw.problems), folder=folder, is_stored=is_stored)
     config = validate_yaml_node(
         entry.node, get_config_keys(Scenario)[key].annotation, (key,), entry.key_location, report
     )
@@ -308,19 +328,21 @@ def _find_duplicate_sweep_values(
                     yield build_error_at_location(items[index].location, f"sweep.{key}.{index}", text)
 
 
-def _reload_scenario_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
+def _reload_scenario_with_overrides(
+    scenario: Scenario, overrides: Overrides, *, is_stored: bool = False
+) -> RawScenario:
     """Apply overrides to the parsed YAML from which a scenario was loaded, and return the result.
 
     If the scenario object was changed after loading, its current fields are used instead of that YAML.
     """
     scenario = unset_gpu_nodes(scenario)
-    if (
-        scenario.origin is not None
-        and unset_gpu_nodes(_validate_scenario(get_original_yaml_with_overrides(scenario.origin, ()))) == scenario
-    ):
-        return get_original_yaml_with_overrides(scenario.origin, overrides)
+    if scenario.origin is not None:
+        original = replace(get_original_yaml_with_overrides(scenario.origin, ()), is_stored=is_stored)
+        if unset_gpu_nodes(_validate_scenario(original)) == scenario:
+            return replace(get_original_yaml_with_overrides(scenario.origin, overrides), is_stored=is_stored)
     sections = {key: getattr(scenario, key) for key in get_config_keys(Scenario)}
-    return read_scenario_from_mapping(sections, overrides, scenario.folder, list_intact_references(scenario))
+    references = list_intact_references(scenario)
+    return read_scenario_from_mapping(sections, overrides, scenario.folder, references, is_stored=is_stored)
 
 
 def _validate_scenario(raw: RawScenario) -> Scenario:
@@ -350,6 +372,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         list(raw.problems),
         Scenario,
         get_folder_for_relative_paths(raw.tree, raw.folder),
+        is_stored=raw.is_stored,
     )
     full_tree, unset_variables = expand_paths(expand_weights_path(raw.tree, report.folder), raw.folder)
     full_tree = exchange_passwords(full_tree, report)
@@ -376,7 +399,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
             if name not in values and not spec.required:
                 valid[name] = spec.factory() if spec.factory else spec.default
     valid["folder"] = os.path.normpath(report.folder)
-    if not is_loading_saved_scenario():
+    if not raw.is_stored:
         for path, message in check_sections_are_compatible(valid):
             report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
     if isinstance(seeds := valid.get("seeds"), tuple) and len(set(seeds)) < len(seeds):
@@ -411,12 +434,12 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         variants=tuple(built_variants),
         search=search,
         labels=labels,
-        settings=_build_settings(written, full_tree, axes) if axes and not is_loading_saved_scenario() else (),
+        settings=_build_settings(written, full_tree, axes) if axes and not raw.is_stored else (),
         history=replace(history, unset_variables=unset_variables),
     )
     if "client" in valid:
         valid["client"] = adopt_app_rate(valid["client"], str(valid["folder"]), raw)
-    return _fill_node_and_host_counts(Scenario(**valid, origin=origin))
+    return _fill_node_and_host_counts(Scenario(**valid, origin=origin), is_stored=raw.is_stored)
 
 
 def _apply_choices(raw: RawScenario, choices: Sequence[Choice]) -> RawScenario:
@@ -505,13 +528,13 @@ def _check_hyperparameter_bounds(
         raise ScenarioError(_sort_errors_by_location(list(problems), raw.file))
 
 
-def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
+def _fill_node_and_host_counts(scenario: Scenario, *, is_stored: bool) -> Scenario:
     """Fill in the default numbers of client groups (nodes) and workers (hosts), if the client count is known."""
     count = scenario.num_clients
     if count is None:
         return scenario
     on_cpu = get_requested_device(scenario.engine) == "cpu"
-    if not on_cpu and not is_loading_saved_scenario():
+    if not on_cpu and not is_stored:
         return fill_gpu_nodes(scenario, count)
     engine = replace(scenario.engine, nodes=scenario.count_nodes(count))
     # The default number of GPU hosts stays open until the run starts.

@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import yaml
 
-from fedsim.core.addresses import hide_address_password, is_address, is_masked, remember_password, restore_password
-from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.run_files import REPLAY_FILE
+from fedsim.core.addresses import (
+    find_in_environment,
+    hide_address_password,
+    is_address,
+    is_masked,
+    remember_password,
+    restore_password,
+)
+from fedsim.core.run_files import METADATA_FILE, REPLAY_FILE, SCENARIO_FILE
 from fedsim.core.secret_options import MASK, TOP, OptionPlace, read_secret
 from fedsim.metrics.config import discover_sink_configs
-from fedsim.scenario.base_files import is_in_run_folder
+from fedsim.scenario.migrations.stored_run import StoredRun
+from fedsim.scenario.plain_files import parse_with_bases
 from fedsim.scenario.scenario import STUDY_SECTIONS
 from fedsim.scenario.serialization import map_addresses
 from fedsim.scenario.tree_walking import get_children, replace_at_path
 from fedsim.scenario.validation import ValidationContext
 from fedsim.scenario.yaml_tree import ListNode, MappingNode, Node, ScalarNode, yaml_node_to_python_value
+from fedsim.system.kept_passwords import read_kept_addresses
 
-MAX_FILE_BYTES = 2**20
 _OWN_SECTIONS = STUDY_SECTIONS | {"name", "engine", "checkpoint"}
 """The sections whose addresses a run gives to no code of the user's."""
 
@@ -37,12 +45,15 @@ def exchange_passwords(tree: MappingNode, report: ValidationContext) -> MappingN
         remember_password(address)
     restored: Node = tree
     for path, node, address in found:
-        if not is_masked(address) or not _is_stored(node):
+        file = node.location.file or ""
+        is_from_run = not report.is_stored and is_in_run_folder(file)
+        # A new scenario extends the replay file of a deployment.
+        if not is_masked(address) or not (report.is_stored or is_from_run or Path(file).name == REPLAY_FILE):
             continue
         whole = restore_password(address)
         if whole != address:
             restored = replace_at_path(restored, path, read_secret(whole) if node.value == MASK else whole)
-        elif _is_from_run(node) and address in list_missing_plugin_addresses(yaml_node_to_python_value(tree)):
+        elif is_from_run and address in list_missing_plugin_addresses(yaml_node_to_python_value(tree)):
             text = "the run's folder holds only a mask, and this machine has no copy of the secret; give it with --set"
             report.add_problem(node.location, path, text)
     assert isinstance(restored, MappingNode)
@@ -62,13 +73,10 @@ def _find_addresses(
         yield from _find_addresses(child, place.step(int(name) if isinstance(node, ListNode) else name), (*path, name))
 
 
-def _is_from_run(node: ScalarNode) -> bool:
-    return not is_loading_saved_scenario() and is_in_run_folder(node.location.file or "")
-
-
-def _is_stored(node: ScalarNode) -> bool:
-    # A new scenario extends the replay file of a deployment.
-    return is_loading_saved_scenario() or Path(node.location.file or "").name == REPLAY_FILE or _is_from_run(node)
+def is_in_run_folder(file: str) -> bool:
+    """Return whether a file is the stored scenario of a run."""
+    folder, name = os.path.split(file)
+    return name == SCENARIO_FILE and os.path.exists(Path(folder, METADATA_FILE))
 
 
 def remember_passwords(settings: Any) -> None:
@@ -105,7 +113,12 @@ def _drop_databases_and_trackers(settings: Mapping[str, Any]) -> dict[str, Any]:
 def find_addresses_in_files(files: Iterable[Path]) -> list[str]:
     """Return the addresses with passwords in scenario files, each followed by those of its base files."""
     seen: set[Path] = set()
-    addresses = (address for file in files for address in _read_addresses(file, seen))
+    parse = partial(yaml.load, Loader=yaml.BaseLoader)
+    addresses = []
+    for file in files:
+        for settings in parse_with_bases(file, parse, seen):
+            with suppress(RecursionError):
+                addresses += _collect_addresses(settings)
     return [address for address in addresses if hide_address_password(address) != address]
 
 
@@ -125,19 +138,12 @@ def read_passwords(masked: Iterable[str], files: Iterable[Path]) -> None:
             remember_password(address)
 
 
-def _read_addresses(file: Path, seen: set[Path]) -> Iterator[str]:
-    # The file is only parsed, because loading it would import its plugins, and fail for unrelated edits.
-    with suppress(OSError, ValueError, RecursionError, RuntimeError, yaml.YAMLError):
-        if file.resolve() in seen or not file.is_file() or file.stat().st_size > MAX_FILE_BYTES:
-            return
-        seen.add(file.resolve())
-        settings = yaml.load(file.read_bytes(), Loader=yaml.BaseLoader)
-        if not isinstance(settings, dict):
-            return
-        yield from _collect_addresses(settings)
-        bases = settings.get("extends", [])
-        for base in reversed(bases if isinstance(bases, list) else [bases]):
-            yield from _read_addresses(resolve_path(str(base), str(file.parent)), seen)
+def recall_passwords(stored: StoredRun, scenario: Mapping[str, Any]) -> None:
+    """Let this process know a run's passwords: those that were kept for it, and those of its scenario file."""
+    # The file, or another run of this process, may have the same address with another token.
+    for address in read_kept_addresses(str(stored.record["run"])):
+        remember_password(find_in_environment(hide_address_password(address)) or address)
+    read_passwords(list_masked_addresses(scenario), stored.list_scenario_files())
 
 
 def _collect_addresses(settings: Any) -> list[str]:

@@ -71,6 +71,8 @@ class RawScenario:
     problems: tuple[Problem, ...] = ()
     complete: bool = True
     history: History = field(default_factory=History)
+    is_stored: bool = False
+    """Whether a run has begun with it. Its text is then taken literally, and a new run's checks do not apply."""
 
 
 def build_error_at_location(location: SourceLocation, key: str, message: str) -> Problem:
@@ -78,10 +80,10 @@ def build_error_at_location(location: SourceLocation, key: str, message: str) ->
     return Problem(location.file, location.line, location.column, key, message)
 
 
-def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScenario:
+def read_scenario(path: str | os.PathLike[str], overrides: Overrides, *, is_stored: bool = False) -> RawScenario:
     """Parse a scenario file, merge it with the files that it extends, and apply the overrides."""
     file = os.fspath(path)
-    return _compose(read_yaml_file(file, "file"), file, os.path.dirname(file), overrides)
+    return _compose(read_yaml_file(file, "file"), file, os.path.dirname(file), overrides, is_stored=is_stored)
 
 
 def read_scenario_from_mapping(
@@ -89,6 +91,8 @@ def read_scenario_from_mapping(
     overrides: Overrides,
     folder: str | None,
     references: Mapping[KeyPath, KeyPath] | None = None,
+    *,
+    is_stored: bool = False,
 ) -> RawScenario:
     """Parse a scenario given as a Python mapping, merge it with the files that it extends, and apply the overrides.
 
@@ -101,13 +105,16 @@ def read_scenario_from_mapping(
         for path, target in references.items():
             root = replace_at_path(root, path, format_reference(target))
     parsed = document.ParsedYamlDocument(root, tuple(report.problems))
-    return _compose(parsed, DICT_FILE_NAME, os.path.abspath(folder or ""), overrides)
+    return _compose(parsed, DICT_FILE_NAME, os.path.abspath(folder or ""), overrides, is_stored=is_stored)
 
 
-def _compose(parsed: document.ParsedYamlDocument, file: str, folder: str, overrides: Overrides) -> RawScenario:
-    files = FileMerger()
+def _compose(
+    parsed: document.ParsedYamlDocument, file: str, folder: str, overrides: Overrides, *, is_stored: bool
+) -> RawScenario:
+    files = FileMerger(is_stored=is_stored)
     tree = files.merge(parsed, file, folder)
-    raw = RawScenario(file, os.path.abspath(folder), tree, tuple(files.report.problems), files.complete, files.history)
+    problems = tuple(files.report.problems)
+    raw = RawScenario(file, os.path.abspath(folder), tree, problems, files.complete, files.history, is_stored)
     return _parse_and_apply_overrides(raw, overrides)
 
 
@@ -233,26 +240,6 @@ def apply_overrides(raw: RawScenario, values: Sequence[tuple[str, Node]], *, in_
     merged = override_tree(raw.tree, drop_superseded_overrides(values) if in_order else values, report)
     history = record_overrides(raw.history, raw.tree, merged, values, report.folder)
     return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems), history=history))
-
-
-def parse_yaml_text(text: str) -> Any:
-    """Parse YAML text into dicts, lists and scalars, by the same rules as a scenario file.
-
-    Parameters
-    ----------
-    text : the YAML text. Errors in it are ignored.
-
-    Returns
-    -------
-    The value, or None if nothing could be parsed.
-
-    Examples
-    --------
-    >>> parse_yaml_text("{lr: 0.1, hidden: [32]}")
-    {'lr': 0.1, 'hidden': [32]}
-    """
-    root = document.parse_yaml_document(text.encode(), "", "--set").root
-    return None if root is None else yaml_node_to_python_value(root)
 
 
 def convert_to_yaml_value(value: Any, key: str) -> Any:

@@ -14,6 +14,7 @@ from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalTrainingConfig
 from fedsim.core.config.serialization import NamedSections
 from fedsim.core.config.tagged_unions import OneOf
+from fedsim.core.errors import raise_first_problem
 from fedsim.core.personalization import AnyPersonalMethod, PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import plugin as data_plugin
@@ -356,8 +357,19 @@ class Scenario:
 
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
+        data, ambiguities = self.read_data()
+        raise_first_problem("data", ambiguities)
+        return data
+
+    def read_data(self) -> tuple[ClientData, list[tuple[str, str]]]:
+        """Return the data in their usual reading, and (key, message) for each problem for which `load_data` refuses."""
+        loaded, ambiguities = load_split_data(
+            self if self.evaluate.test_reserve is None else replace(self, validation=None)
+        )
+        return self._arrange(loaded), ambiguities
+
+    def _arrange(self, loaded: ClientData) -> ClientData:
         reserve = self.evaluate.test_reserve
-        loaded = load_split_data(self if reserve is None else replace(self, validation=None))
         if reserve is not None:
             loaded = keep_part_of_test_set(loaded, reserve, is_reserved=self.validation is not None)
         if self.reference == "centralized":

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from fedsim.core import ClientData
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario, refuse_new_run
 from fedsim.data.frames import load_frames
 from fedsim.data.npz import Npz
 from fedsim.data.partitioned import Partitioned
@@ -22,29 +22,36 @@ from fedsim.scenario.data_use import DataSections, read_earlier_ids, reading_dat
 
 log = logging.getLogger(__name__)
 
+Problems = list[tuple[str, str]]
 _ACCEPT = "`data.split_by: random` accepts scores that are too good"
 
 
-def load_split_data(scenario: DataSections) -> ClientData:
-    """Return the data with their test or validation set. Raise LeakError if that set would leak."""
+def load_split_data(scenario: DataSections) -> tuple[ClientData, Problems]:
+    """Return the data with their test or validation set, and their ambiguities. Raise LeakError if that set leaks."""
     ids = read_earlier_ids(scenario)
     with reading_data_for(scenario.task, scenario.evaluate.held_out, scenario.effective_data_seed, ids):
         config: Any = scenario.data
         opened = None
+        found: Problems = []
         if isinstance(config, CustomData):
-            opened = read_custom_data(config, scenario.effective_data_seed, scenario.folder)
+            opened, found = read_custom_data(config, scenario.effective_data_seed, scenario.folder)
         if isinstance(opened, FrameTable):
             config = opened
             opened = None
         if isinstance(config, TableOptions) and (dated := _follow_dates(scenario, config)):
             return _load_dated_table(scenario, dated)
         data = _load(scenario, config) if opened is None else _hold_out_validation_set(scenario, opened)
-        if keys := _separate_examples(scenario, config, data):
+        found += _list_ambiguities(data) if opened is None else []
+        if keys := _separate_examples(scenario, config, data, found):
             was_random = isinstance(data, Partitioned) and data.time_split is None
             data = _load(scenario, replace(config, **keys))
             if was_random:
-                _reject_other_labels(data, "the examples overlap", "`data.split_by: time`")
-        return data
+                found += _find_other_labels(data, "the examples overlap", "`data.split_by: time`")
+        return data, found
+
+
+def _list_ambiguities(data: ClientData) -> Problems:
+    return list(data.ambiguities) if isinstance(data, Partitioned) else []
 
 
 def _load(scenario: DataSections, config: DataConfig | TableOptions) -> ClientData:
@@ -94,7 +101,7 @@ def _follow_dates(scenario: DataSections, config: TableOptions) -> TableOptions 
     return follow_dates(config, dates)
 
 
-def _load_dated_table(scenario: DataSections, config: TableOptions) -> ClientData:
+def _load_dated_table(scenario: DataSections, config: TableOptions) -> tuple[ClientData, Problems]:
     from fedsim.data.reading.table_parsing import advise_on_found_dates, list_time_columns, spell_time_key
 
     names = list_time_columns(config)
@@ -102,27 +109,28 @@ def _load_dated_table(scenario: DataSections, config: TableOptions) -> ClientDat
         data = _load(scenario, config)
     except LeakError as error:
         raise LeakError(f"{error}; {advise_on_found_dates(names)}") from None
-    if keys := _separate_examples(scenario, config, data):
+    found = _list_ambiguities(data)
+    if keys := _separate_examples(scenario, config, data, found):
         data = _load(scenario, replace(config, **keys))
     fact = f"the column {names[0]!r} holds dates or times"
     if config.test_path is None:
-        _reject_other_labels(data, fact, spell_time_key(names))
+        found += _find_other_labels(data, fact, spell_time_key(names))
     log.warning("data.split_by: note: %s, so the latest rows are held out; `random` draws them instead", fact)
-    return data
+    return data, found
 
 
-def _reject_other_labels(data: ClientData, fact: str, confirmation: str) -> None:
-    """Refuse a split by time that fedsim chose, if the scores would mostly show that the labels have changed."""
+def _find_other_labels(data: ClientData, fact: str, confirmation: str) -> Iterator[tuple[str, str]]:
+    """Question a split by time that fedsim chose, if the scores would mostly show that the labels have changed."""
     if isinstance(data, Partitioned) and data.test is not None:
         difference = compare_held_out_labels(data.y, data.order, data.test.y, data.num_classes)
         if difference is not None:
             problem = f"{fact}, so fedsim would hold out the latest, but {difference}"
             advice = f"to predict the future, confirm this with {confirmation}; otherwise set `data.split_by: random`"
-            refuse_new_run(f"data.split_by: {problem}; {advice}")
+            yield "split_by", f"{problem}; {advice}"
 
 
-def _separate_examples(scenario: DataSections, config: Any, data: ClientData) -> dict[str, Any]:
-    """Return the missing keys under `data` that split overlapping windows by time."""
+def _separate_examples(scenario: DataSections, config: Any, data: ClientData, found: Problems) -> dict[str, Any]:
+    """Return the missing keys under `data` that split overlapping windows by time. Add to `found` if none can."""
     is_table = isinstance(config, TableOptions)
     if not isinstance(config, Npz | CustomData | TableOptions) or (isinstance(config, TableOptions) and config.window):
         return {}
@@ -135,9 +143,9 @@ def _separate_examples(scenario: DataSections, config: Any, data: ClientData) ->
     if is_by_time and (not is_ours or config.gap is not None):
         return {}
     overlap = find_overlap(data)
-    if not is_ours and (overlap or config.split_by == "time") and not is_loading_saved_scenario():
+    if not is_ours and (overlap or config.split_by == "time"):
         problem = "your dataset takes `split_by` or `gap`, so fedsim cannot split its series by time"
-        raise LeakError(f"data.split_by: {problem}; rename the parameter, or remove `**kwargs`; {_ACCEPT}")
+        found.append(("split_by", f"{problem}; rename the parameter, or remove `**kwargs`; {_ACCEPT}"))
     if overlap is None or not is_ours:
         return {}
     fact = f"the examples are windows that overlap in {overlap.window - overlap.stride} of {overlap.window} steps"

@@ -17,7 +17,6 @@ from pydantic_core import ErrorDetails
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.annotations import get_container_item_type, get_union_members
 from fedsim.core.config.key_aliases import resolve_field_name
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import NamedSections
 from fedsim.data.partitions.indices import Indices, find_indices
 from fedsim.plugins.entry_points import find_entry_points
@@ -79,12 +78,14 @@ class ValidationContext:
     root : the config class whose sections are suggested for a key that stands in the wrong one.
     folder : the folder that relative paths are resolved against.
     compare_indices : the original indices of the strategies under `compare:`, before the variants were removed.
+    is_stored : whether the scenario is that of a run which has begun, and so only has to be readable.
     """
 
     problems: list[Problem] = field(default_factory=list)
     root: type | None = None
     folder: str = "."
     compare_indices: Sequence[int] = ()
+    is_stored: bool = False
     expanded_shorthand: bool = False
     """Whether any shorthand, such as `strategy: fedavg` or a Python object, was expanded into a mapping."""
 
@@ -190,10 +191,10 @@ def validate_config(
         hidden = f"the built-in {cls.plugin_ref.text}, which an installed plugin replaces"
         others = {hidden if name == cls.plugin_ref.text else name: other for name, other in others.items()}
     if {"clients", "partition"} <= known.keys():
-        node = _add_clients_of_split_file(node, known["partition"], report.folder)
+        node = _add_clients_of_split_file(node, known["partition"], report)
     values, valid = validate_section_keys(node, known, path, key, report, others=others)
     # The limits come first, because even the other checks can take time in proportion to a count.
-    for name, message in check_count_limits(cls, values):
+    for name, message in () if report.is_stored else check_count_limits(cls, values):
         report.add_problem(node.entries[name].node.location, (*path, name), message)
         values[name] = INVALID
     if cls is Indices:
@@ -206,8 +207,7 @@ def validate_config(
         with _attribute_errors_to_plugin(cls):
             config = cls(**values)
             has_check = getattr(cls, "find_problems", None) not in (None, Strategy.find_problems)
-            problems = list(config.find_problems()) if has_check else []
-            problems = [] if problems and is_loading_saved_scenario() else problems
+            problems = list(config.find_problems()) if has_check and not report.is_stored else []
     except (ScenarioError, PluginError, ValueError) as error:
         problems = [("", str(error))]
         valid = False
@@ -217,7 +217,7 @@ def validate_config(
     return config if valid and not problems else INVALID
 
 
-def _add_clients_of_split_file(data: MappingNode, partition: ConfigKeySpec, folder: str) -> MappingNode:
+def _add_clients_of_split_file(data: MappingNode, partition: ConfigKeySpec, report: ValidationContext) -> MappingNode:
     """Fill in `data.clients` if the partition `indices` sets it."""
     inner = entry = data.entries.get("partition")
     while inner is not None and isinstance(inner.node, MappingNode) and "of" in inner.node.entries:
@@ -225,9 +225,8 @@ def _add_clients_of_split_file(data: MappingNode, partition: ConfigKeySpec, fold
     kind = None if inner is None else find_yaml_node_or_ancestor(inner.node, ("kind",))
     if entry is None or "clients" in data.entries or getattr(kind, "value", None) != "indices":
         return data
-    config = validate_yaml_node(
-        entry.node, partition.annotation, (), entry.key_location, ValidationContext(folder=folder)
-    )
+    silent = ValidationContext(folder=report.folder, is_stored=report.is_stored)
+    config = validate_yaml_node(entry.node, partition.annotation, (), entry.key_location, silent)
     fixed = find_indices(config)
     if fixed is None and config is not INVALID:
         return data

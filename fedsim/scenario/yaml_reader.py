@@ -355,3 +355,23 @@ def parse_scalar(text: str) -> str | int | float | bool | None:
     if number := _NUMBER.match(text):
         return int(text) if number["whole"] else float(text)
     return int(text, 0) if _OCTAL_OR_HEX.match(text) else text
+
+
+def parse_yaml_text(text: str) -> Any:
+    """Parse YAML text into dicts, lists and scalars, by the same rules as a scenario file.
+
+    Parameters
+    ----------
+    text : the YAML text. Errors in it are ignored.
+
+    Returns
+    -------
+    The value, or None if nothing could be parsed.
+
+    Examples
+    --------
+    >>> parse_yaml_text("{lr: 0.1, hidden: [32]}")
+    {'lr': 0.1, 'hidden': [32]}
+    """
+    root = parse_yaml_document(text.encode(), "", "--set").root
+    return None if root is None else yaml_node_to_python_value(root)

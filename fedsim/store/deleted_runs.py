@@ -18,8 +18,8 @@ from fedsim.core.errors import ScenarioError
 from fedsim.metrics.output_paths import locate_database_from_summary
 from fedsim.metrics.passwords import hide_passwords
 from fedsim.run_folder.formats.summary import read_summary
+from fedsim.run_folder.migrations.studies import predates_deletion_log
 from fedsim.run_folder.state import has_undelivered_events
-from fedsim.scenario.migrations.records import predates_deletion_log
 from fedsim.store import schema
 from fedsim.store.database import RunRow, Store
 from fedsim.store.deletion_log import read_deletions, read_log_start

@@ -13,6 +13,7 @@ from sqlalchemy import and_, select, true
 
 from fedsim.metrics.database_address import get_sqlite_file
 from fedsim.run_folder.discovery import TUNING_FOLDER, get_tuned_folder, is_study
+from fedsim.run_folder.migrations.studies import is_named_as_trial
 from fedsim.store import schema
 from fedsim.store.database import Store
 from fedsim.store.plans import find_recorded_studies
@@ -137,25 +138,9 @@ def find_trials(store: Store, among: Collection[str] | None = None) -> dict[str,
         study = get_tuned_folder(folder)
         # A study may itself be called "tuning".
         is_unrecorded = study and os.path.dirname(folder) not in studies
-        if study in studies or (is_unrecorded and _is_named_as_trial(folder, name, int(seed))):
+        if study in studies or (is_unrecorded and is_named_as_trial(folder, name, int(seed))):
             trials[run] = os.path.basename(study)
     return trials
-
-
-def _is_named_as_trial(folder: str, name: str, seed: int) -> bool:
-    """Recognize a trial whose writer recorded no study: release 0.9 or earlier, or a role without that right.
-
-    A search offsets the seed, and appends its values to the name, which it cuts at 200 characters. Release 0.6 and
-    earlier could cut the seed from a long name of a folder.
-
-    >>> _is_named_as_trial("/s/tuning/fedavg-client.lr-1-seed100003-0c72ceb5", "toy: fedavg, client.lr=1", 100_003)
-    True
-    >>> _is_named_as_trial("/runs/tuning/fedavg-seed20240101-0c72ceb5", "toy: fedavg", 20_240_101)
-    False
-    """
-    has_values = len(name) == 200 or re.search(r", [^\s,=]+=", name)
-    has_seed = re.fullmatch(r"(.*-seed\d+|.{58,60})-[0-9a-f]{8}(-\d+)?", os.path.basename(folder))
-    return seed >= 100_000 and bool(has_values and has_seed)
 
 
 def find_database_folder(store: Store) -> str:

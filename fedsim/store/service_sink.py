@@ -14,8 +14,10 @@ from weakref import WeakSet
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.run_files import SERVICE_SPOOL_FILE
+from fedsim.metrics.config import MetricsConfig
 from fedsim.metrics.events import Event, RolledBack, RunStarted
 from fedsim.metrics.service_client import COMMAND_TIMEOUT_S, NETWORK_ERRORS, HttpStatusError, ServiceClient
+from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import SenderRejectedError, SpoolingSink
 from fedsim.metrics.spool import UndeliveredEventFile
 from fedsim.run_folder.state import read_run_id
@@ -154,6 +156,14 @@ def read_access_token(token_env: str | None) -> str | None:
     if not (token.isascii() and token.isprintable()):
         raise ScenarioError(f"metrics.token_env: the token in {token_env} must be printable ASCII")
     return token
+
+
+def open_sinks(config: MetricsConfig, folder: Path) -> list[Sink]:
+    """Open a run's trackers and its service. Raise ScenarioError if a token or a package is missing."""
+    opened = [sink.open(folder) for sink in config.sinks]
+    if config.service is not None:
+        opened.append(HttpSink(config.service, folder / SERVICE_SPOOL_FILE, token=read_access_token(config.token_env)))
+    return opened
 
 
 def check_service_token(url: str | None, token_env: str | None) -> None:

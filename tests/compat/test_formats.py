@@ -21,10 +21,10 @@ import fedsim
 from fedsim.analysis.cards.files import CARD_FORMAT, read_card_json
 from fedsim.cli import main
 from fedsim.core.file_formats import NewerFormatError, VersionedFormat
+from fedsim.core.releases import RUN_FORMAT
 from fedsim.core.state_serialization import OUTLINE, pack_state, restore_state
 from fedsim.engine.checkpoint.storage import CHECKPOINT_FORMAT
 from fedsim.metrics.spool import UndeliveredEventFile
-from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.metadata import RunMetadata
 
 Unpack = Callable[[str], Path]

@@ -17,9 +17,8 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.releases import FORMATS, RELEASES, THIS_RELEASE
+from fedsim.core.releases import FORMATS, RELEASES, RUN_FORMAT, THIS_RELEASE
 from fedsim.core.state_serialization import OUTLINE
-from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.scenario import load
 from fedsim.scenario.migrations import steps

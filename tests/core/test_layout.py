@@ -48,12 +48,16 @@ def _imported(path: Path, modules: Mapping[str, Path]) -> set[str]:
     return found & set(modules)
 
 
-def test_there_are_no_import_cycles() -> None:
+def test_the_packages_import_in_layers_without_an_exception_and_the_modules_without_a_cycle() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    depths = {name.strip(): depth for depth, layer in enumerate(contracts[0]["layers"]) for name in layer.split("|")}
     modules = _files()
     imports = {name: _imported(path, modules) - {name} for name, path in modules.items()}
-    assert len(imports["fedsim.engine.round.loop"]) > 5
-    # The one step upward, as in pyproject.toml: every command can read a stored run's scenario.yaml.
-    imports["fedsim.scenario.base_files"] -= {"fedsim.run_folder.metadata", "fedsim.scenario.migrations.steps"}
+    packages = {name: ".".join(name.split(".")[:2]) for name in modules}
+    steps = [(name, other) for name in modules for other in imports[name] if packages[name] != packages[other]]
+    steps = [(name, other) for name, other in steps if {packages[name], packages[other]} <= depths.keys()]
+    assert len(steps) > 1_000
+    assert [(name, other) for name, other in steps if depths[packages[other]] <= depths[packages[name]]] == []
     assert len([*TopologicalSorter(imports).static_order()]) == len(modules)
 
 

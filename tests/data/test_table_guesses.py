@@ -9,9 +9,9 @@ import yaml
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
+from fedsim.scenario.loading import from_stored_dict
 
 BASE = {"name": "s", "rounds": 1, "model": "linear", "engine": {"kind": "serial", "nodes": 1}}
 DAYS = pd.date_range("2024-01-13", periods=100)
@@ -147,8 +147,7 @@ def test_logs_and_tables_know_the_same_missing_ids(devices, is_refused, rng):
         return
     with pytest.raises(ScenarioError, match=r"'NA'.*missing.*line 4"):
         build_experiment(from_dict(traced))
-    with loading_saved_scenario():
-        build_experiment(from_dict(traced))
+    build_experiment(from_stored_dict(traced, "."), is_stored=True)
     with pytest.raises(ScenarioError, match=r"data\.client.*missing"):
         load(rows | {"site": devices * 20}, client="site")
 

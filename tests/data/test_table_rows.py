@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.data.table import Table
 from fedsim.participation.numeric_table import read_table
 from tests.data import misread_files
@@ -117,8 +116,8 @@ def test_a_second_code_and_clients_in_two_spellings_are_refused_unless_the_run_i
     assert "-999 " in errors(codes)["missing_values"]
     assert not errors(codes | {"missing_values": (-9999, -999)})
     assert "'ulm'" in errors(sites)["client"]
-    with loading_saved_scenario():
-        assert not errors(codes) | errors(sites)
+    for keys, key in (codes, "missing_values"), (sites, "client"):
+        assert [found for found, _ in Table(**keys).load(0).ambiguities] == [key]
     users = "".join(f"{k % 7},{k % 2},{user}\n" for k, user in enumerate(["aB", "Ab", *(f"u{k}" for k in range(99))]))
     assert not errors(write("users.csv", f"a,y,site\n{users}", client="site", clients=None))
 

@@ -5,8 +5,8 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict, to_mapping
+from fedsim.scenario.loading import from_stored_dict
 from fedsim.strategies.peers.mixing_matrix import build_mixing_matrix
 from tests.combinations.cases import Result, change
 from tests.strategies.local_methods.conftest import TABLE
@@ -164,8 +164,7 @@ def test_a_lossy_codec_needs_consensus_lr():
     unset = change(QUADRATIC, {"uplink": TOP["uplink"]})
     with pytest.raises(ScenarioError, match=r"strategy\.consensus_lr"):
         from_dict(unset)
-    with loading_saved_scenario():
-        assert from_dict(unset).strategy.consensus_lr == 1
+    assert from_stored_dict(unset, ".").strategy.consensus_lr == 1
     for keys in ({"strategy.consensus_lr": 1.0}, {"uplink": "float16"}, {"uplink": "log"}):
         scenario = from_dict(change(unset, keys))
         assert from_dict(to_mapping(scenario)).strategy.consensus_lr == 1

@@ -5,7 +5,6 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict
 
 RNG = np.random.default_rng(0)
@@ -44,7 +43,7 @@ def test_each_client_of_a_dated_frame_is_tested_on_its_latest_rows():
 
 @pytest.mark.parametrize("form", ["arrays", "npz", "series"])
 def test_a_column_that_float32_would_blur_is_refused_before_it_is_scaled(form, tmp_path):
-    def read(offset):
+    def describe(offset):
         frame = ROWS.assign(a=offset + 30 * ROWS.a)
         x = frame[["a"]].to_numpy()
         np.savez(tmp_path / "rows.npz", x=x, y=frame.y)
@@ -53,13 +52,14 @@ def test_a_column_that_float32_would_blur_is_refused_before_it_is_scaled(form, t
             "npz": ("npz", {"path": str(tmp_path / "rows.npz")}),
             "series": ((np.stack([x, x - offset], 2), frame.y), {"layout": "series"}),
         }[form]
-        return load(dataset, clients=2, normalise="channel", **keys)
+        data = {"dataset": dataset, "clients": 2, "normalise": "channel", **keys}
+        return from_dict({"name": "s", "rounds": 1, "model": "linear", "data": data})
 
     with pytest.raises(ScenarioError, match=r"data\.normali[sz]e"):
-        read(1e8)
-    with loading_saved_scenario():
-        assert read(1e8).x.dtype == np.float32
-    assert read(1e6).x.flat[0] == np.float32(1e6 + 30 * ROWS.a[0])
+        describe(1e8).load_data()
+    data, ambiguities = describe(1e8).read_data()
+    assert (data.x.dtype, [key for key, _ in ambiguities]) == (np.float32, ["normalise"])
+    assert describe(1e6).load_data().x.flat[0] == np.float32(1e6 + 30 * ROWS.a[0])
 
 
 def test_a_frames_column_is_scaled_before_float32_blurs_it():

@@ -16,7 +16,7 @@ from fedsim.metrics import Event, MetricsConfig, RoundDone
 from fedsim.metrics.event_json import event_from_dict, event_to_json
 from fedsim.metrics.service_client import parse_service_url
 from fedsim.store import sync
-from fedsim.store.service_sink import HttpSink
+from fedsim.store.service_sink import HttpSink, open_sinks
 from fedsim.store.sync import split_events_into_batches
 from tests.metrics.conftest import done, started
 
@@ -209,7 +209,7 @@ def test_valid_service_address_is_accepted(address: str) -> None:
 
 def test_the_token_comes_from_the_environment(service: Service, spool: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LAB_TOKEN", " secret\n")
-    (sink,) = MetricsConfig(service=url(service), token_env="LAB_TOKEN").open(spool.parent)
+    (sink,) = open_sinks(MetricsConfig(service=url(service), token_env="LAB_TOKEN"), spool.parent)
     sink.write([started()])
     sink.close()
     assert service.tokens == ["Bearer secret"]
@@ -221,7 +221,7 @@ def test_a_token_that_cannot_be_sent_is_rejected(monkeypatch: pytest.MonkeyPatch
     if content is not None:
         monkeypatch.setenv("LAB_TOKEN", content)
     with pytest.raises(ScenarioError, match=r"metrics\.token_env: .*LAB_TOKEN"):
-        MetricsConfig(service="http://lab", token_env="LAB_TOKEN").open(Path())
+        open_sinks(MetricsConfig(service="http://lab", token_env="LAB_TOKEN"), Path())
 
 
 def test_problems_are_reported_by_key() -> None:

@@ -11,8 +11,7 @@ import pytest
 from jsonschema import Draft7Validator
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
-from fedsim.run_folder.formats.versions import RUN_FORMAT
+from fedsim.core.releases import RUN_FORMAT
 from fedsim.scenario import (
     dump,
     expand_sweep,
@@ -24,6 +23,7 @@ from fedsim.scenario import (
     override,
     scenario_hash,
 )
+from fedsim.scenario.loading import from_stored_dict
 from fedsim.study.comparison.compare import plan_comparison
 from fedsim.study.tuning.tuning_options import read_tuning_request
 
@@ -215,8 +215,7 @@ def test_stored_scenario_is_not_expanded(monkeypatch):
     monkeypatch.setenv("SCRATCH", "big")
     mapping = BASE | {"checkpoint": {"every": 1, "path": "${SCRATCH}/saved"}}
     write("run/.run.json", {"format": RUN_FORMAT.version, "first_format": RUN_FORMAT.version})
-    with loading_saved_scenario():
-        resumed = from_dict(mapping)
+    resumed = from_stored_dict(mapping, ".")
     copy = load(write("run/scenario.yaml", mapping))
     for scenario in (resumed, copy, override(resumed, ["rounds=9"]), override(replace(copy, seed=1), ["rounds=9"])):
         assert scenario.checkpoint.path == "${SCRATCH}/saved"

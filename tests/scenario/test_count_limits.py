@@ -5,9 +5,9 @@ import re
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.scenario import from_dict
 from fedsim.scenario.count_limits import COUNT_LIMITS
+from fedsim.scenario.loading import override_stored
 from fedsim.scenario.schema import json_schema
 from tests.docs.test_limits import PAGE
 from tests.scenario.test_idle_settings import BASE
@@ -69,5 +69,4 @@ def test_only_a_stored_run_may_exceed_a_limit(key, setting):
     with pytest.raises(ScenarioError, match=key) as error:
         from_dict(BASE, beyond)
     assert error.value.exit_code == 2
-    with loading_saved_scenario():
-        from_dict(BASE, beyond)
+    override_stored(from_dict(BASE), beyond)

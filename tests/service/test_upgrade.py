@@ -175,7 +175,7 @@ def test_a_service_of_the_last_release_receives_a_tuned_study(caplog):
 
 @pytest.mark.usefixtures("quick_studies")
 def test_the_database_alone_knows_the_trials_and_labels_of_a_study(monkeypatch):
-    monkeypatch.setattr("fedsim.store.search._is_named_as_trial", lambda *_: False)
+    monkeypatch.setattr("fedsim.store.search.is_named_as_trial", lambda *_: False)
     for label in ("First", "Final"):
         scenario = TUNED | {"metrics": {"store": "lab.db"}, "compare": [{"name": "fedavg", "label": label}]}
         study = fedsim.compare(scenario, seeds=2, parallel=1, out="runs/study")

@@ -13,10 +13,10 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.engine.run.run import resume
 from fedsim.privacy.accountant import compute_epsilon
 from fedsim.scenario import from_dict, scenario_hash
+from fedsim.scenario.loading import from_stored_dict
 from fedsim.server.privacy import compute_max_aggregation_weight
 from fedsim.strategies.fedavg import FedAvg
 
@@ -329,8 +329,7 @@ def test_local_buffers_are_rejected_and_a_stored_run_resumes_without_epsilon(tmp
     scenario = {**SCENARIO, "strategy": PRIVATE, "model": model, "rounds": 2}
     with pytest.raises(ScenarioError, match=r"strategy\.dp_delta: .*model\.buffers"):
         from_dict(scenario)
-    with loading_saved_scenario():
-        fedsim.run(scenario, out=tmp_path / "stored")
+    fedsim.run(from_stored_dict(scenario, "."), out=tmp_path / "stored")
     resumed = resume(tmp_path / "stored", rounds=4)
     assert resumed.summary["rounds"] == 4
     assert "dp_epsilon" not in resumed.final

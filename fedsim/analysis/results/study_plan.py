@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from fedsim.analysis.results.methods import Preparation, TuningMargin
 from fedsim.analysis.results.search_maps import TUNING_KEY
 from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.run_folder.discovery import PLAN_FILE, REPLACED_KEY, get_replaced_runs, read_replaced_runs
+from fedsim.run_folder.migrations.studies import read_earlier_last
 from fedsim.run_folder.state import read_json
 from fedsim.store.database import Store
 from fedsim.store.plans import read_plan_text
@@ -93,7 +93,7 @@ def parse_plan(content: bytes, path: Path) -> dict[str, PlanEntry]:
         if margin and not 0 <= margin.value < inf:
             raise ValueError(f"a tuning margin cannot be {margin.value}")
         shared |= {folder: {"preparation": preparation, "margin": margin} for folder in method["folders"]}
-    last = plan["last"] if "last" in plan else _read_earlier_last(path)
+    last = plan["last"] if "last" in plan else read_earlier_last(path)
     if not isinstance(last, int) or last < 1:
         raise ValueError(f"a study cannot average {last} evaluations")
     current = [entry["method"] for entry in plan["runs"].values() if entry.get("is_current", True)]
@@ -101,21 +101,6 @@ def parse_plan(content: bytes, path: Path) -> dict[str, PlanEntry]:
     return {
         folder: PlanEntry(**entry, **shared.get(folder, {}), design=design) for folder, entry in plan["runs"].items()
     }
-
-
-def _read_earlier_last(plan: Path) -> int:
-    """Up to release 0.11, only a study's results have `last`. A plan that was sent to a service has no folder."""
-    if plan == Path(PLAN_FILE):
-        return 1
-    results = [*plan.parent.glob("comparison.json"), *plan.parent.glob("settings/*/comparison.json")]
-    written = [(path.stat().st_mtime_ns, path) for path in results]
-    return _read_last(*max(written)) if written else 1
-
-
-@lru_cache(maxsize=1_000)
-def _read_last(_modified: int, results: Path) -> int:
-    last = read_json(results).get("last")
-    return last if isinstance(last, int) and last > 1 else 1
 
 
 def read_stored_plan(store: Store, hash: str) -> dict[str, PlanEntry]:

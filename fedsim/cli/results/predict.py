@@ -32,7 +32,7 @@ def predict(
     from fedsim.analysis.render.text import render_csv
     from fedsim.engine.run.run import open_run
     from fedsim.engine.trained.prediction import READING_KEYS
-    from fedsim.scenario.raw_scenario import parse_yaml_text
+    from fedsim.scenario.yaml_reader import parse_yaml_text
     from fedsim.store.run_folders import describe_run
     from fedsim.system.owned_files import write_named_output
 

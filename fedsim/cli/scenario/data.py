@@ -194,7 +194,7 @@ def print_columns(scenario: Scenario, dataset: ClientData, reasons: Mapping[str,
     with reading_data_for(scenario.task):
         config: object = scenario.data
         if isinstance(config, CustomData):
-            config = read_custom_data(config, scenario.effective_data_seed, scenario.folder)
+            config, _ = read_custom_data(config, scenario.effective_data_seed, scenario.folder)
         if isinstance(config, TableOptions) and isinstance(dataset, EncodedTable):
             encoded = {encoding.column for encoding in dataset.encodings}
             rows = describe_columns(config, scenario.folder, encoded, reasons or {})

@@ -80,7 +80,7 @@ class TableDraft:
     def __post_init__(self) -> None:
         # Until these are decided, placeholders let the given keys pass their checks.
         start = {"clients": 1, "time": "(time)", **self.given, "path": "new"}
-        options: TableOptions = load_section("data", start, self.folder)
+        options: TableOptions = load_section("data", start, self.folder, is_stored=False)
         self._options = replace(options, path=self.given["path"], time=options.time if "time" in self.given else None)
         self._file = open_files(self._options, self.folder)[0]
         self._codes: dict[str, list[float | str]] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,6 @@ from annotated_types import Ge, Gt, Le, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import FOLDER_SUFFIX, InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.images.folder_layout import (
@@ -109,6 +109,16 @@ class ImageFolder(DatasetConfig):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair for a missing folder, or options that do not fit its layout."""
+        directory = self._resolve_folders(folder)["path"]
+        with suppress(ScenarioError):
+            has_owners = not self.has_masks(folder) and len(next(find_images("path", directory))[1]) > 1
+            # The other problems of the layout would follow from this one.
+            if has_owners and (found := list(self._find_splits_as_clients(directory))):
+                yield from found
+                return
+        yield from self._find_reading_problems(folder)
+
+    def _find_reading_problems(self, folder: str) -> Iterator[tuple[str, str]]:
         if not self.lazy:
             yield "lazy", "an image folder is always read lazily; remove this key"
         folders = self._resolve_folders(folder)
@@ -144,7 +154,7 @@ class ImageFolder(DatasetConfig):
         from fedsim.data.images.mask_decoding import MaskReader, scan_masks
         from fedsim.data.images.pixel_format import detect_pixel_format
 
-        raise_first_problem("data", self.find_problems_in(folder))
+        raise_first_problem("data", self._find_reading_problems(folder))
         folders = self._resolve_folders(folder)
         has_masks = self.has_masks(folder)
         root = os.path.commonpath(list(folders.values()))
@@ -158,6 +168,8 @@ class ImageFolder(DatasetConfig):
         # Until the masks are attached, all images have one class.
         classes, class_of = ([""], {"": ""}) if has_masks else self._name_classes(listings, folders)
         numbered = self._partition_rows(listings, classes, class_of, str(folders["path"]), seed)
+        if train.owners:
+            numbered = numbered.add_ambiguities(self._find_splits_as_clients(folders["path"]))
         names = [name for listing in listings for name in listing.names]
         pixels = detect_pixel_format(root, names, self.bit_depth, self.background)
         reader = ImageReader(root, np.array(names), self.size, self.crop, self.flip, pixels, has_masks)
@@ -233,6 +245,12 @@ class ImageFolder(DatasetConfig):
             yield "path", f"the folders {split[0]} and {split[1]} in {directory} are not clients; {advice}"
         yield from self._find_layout_problems(directory, has_owners=bool(owners))
 
+    def _find_splits_as_clients(self, directory: Path) -> Iterator[tuple[str, str]]:
+        split = find_split_folders(entry.name for entry in directory.iterdir() if entry.is_dir())
+        if split and split[2]:
+            problem = f"{directory} holds a training folder and a test folder, not one folder per client"
+            yield "path", f"{problem}; write `path: {self.path}/{split[0]}` and `test_path: {self.path}/{split[1]}`"
+
     def _find_layout_problems(self, directory: Path, *, has_owners: bool) -> Iterator[tuple[str, str]]:
         if not has_owners:
             if isinstance(self.partition, Natural):
@@ -245,17 +263,7 @@ class ImageFolder(DatasetConfig):
             elif self.clients is None:
                 yield "clients", f"is required, because {directory} has no folder per client; set the number of clients"
             return
-        split = find_split_folders(entry.name for entry in directory.iterdir() if entry.is_dir())
-        if split and split[2] and not is_loading_saved_scenario():
-            train, test = (f"{self.path}/{name}" for name in split[:2])
-            yield (
-                "path",
-                (
-                    f"{directory} holds a training folder and a test folder, not one folder per client; "
-                    f"write `path: {train}` and `test_path: {test}`"
-                ),
-            )
-        elif find_domains(self.partition):
+        if find_domains(self.partition):
             if self.clients is None:
                 yield "clients", "is required by the partition domains; set the number of clients"
         elif not isinstance(self.partition, Iid | Natural):

@@ -12,7 +12,6 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError, TargetSpec
 from fedsim.core.client_names import DataUsers
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.class_names import is_positive_first, swap_labels
 from fedsim.data.domains import UNKNOWN_DOMAIN, ExampleDomains
@@ -114,6 +113,8 @@ def partition_arrays(
         raise_first_problem("data", find_unscaled_pixel_problems(arrays, source))
     divisor = divisor or 1.0
     x = convert_features_to_storage_dtype(source, arrays, "x", tokens=allow_token_ids)
+    imprecise = _find_imprecise_columns(arrays["x"], source) if x.dtype == np.float32 else ()
+    ambiguities = (*find_mixed_types(arrays, source), *imprecise)
     targets = convert_targets_to_classes_or_floats(
         source, arrays["y"], arrays.get("y_test"), is_regression=is_regression
     )
@@ -226,6 +227,7 @@ def partition_arrays(
         has_masked_targets=targets.masked,
         time_split=by_time,
         given_arrays=given,
+        ambiguities=ambiguities,
     )
 
 
@@ -314,9 +316,20 @@ def check_array_shapes_and_dtypes(
                 "path",
                 f"{source}: examples in x have shape {x.shape[1:]}, but those in x_test have {x_test.shape[1:]}",
             )
-        if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_loading_saved_scenario():
-            text = "`divide_by` applies to both arrays, so give them the same type"
-            yield "path", f"{source}: x has type {x.dtype}, but x_test has {x_test.dtype}: {text}"
+
+
+def find_mixed_types(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
+    """Yield a problem if only one of the training and the test examples seems to be scaled already."""
+    types = [arrays[name].dtype for name in ("x", "x_test") if name in arrays]
+    if {dtype.kind for dtype in types} == {"u", "f"}:
+        text = "`divide_by` applies to both arrays, so give them the same type"
+        yield "path", f"{source}: x has type {types[0]}, but x_test has {types[1]}: {text}"
+
+
+def _find_imprecise_columns(x: Array, source: str) -> Iterator[tuple[str, str]]:
+    if x.ndim <= 2 and x.dtype.itemsize > 4:
+        for column in np.flatnonzero(find_columns_imprecise_in_float32(x)):
+            yield "path", f"{source}: column {column} of x holds {PRECISION_LOSS_MESSAGE}"
 
 
 def find_unscaled_pixel_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
@@ -421,10 +434,6 @@ def convert_features_to_storage_dtype(source: str, arrays: Mapping[str, Array], 
     """
     x = arrays[name]
     if x.dtype != np.uint8 and not (tokens and x.dtype == np.int64):
-        if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_loading_saved_scenario():
-            imprecise = np.flatnonzero(find_columns_imprecise_in_float32(x))
-            if len(imprecise):
-                raise ScenarioError(f"data.path: {source}: column {imprecise[0]} of x holds {PRECISION_LOSS_MESSAGE}")
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
         if not np.isfinite(x).all():

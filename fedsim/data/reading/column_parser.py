@@ -13,7 +13,6 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.model_input_fields import IGNORE_INDEX
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.arrays import PRECISION_LOSS_MESSAGE, find_columns_imprecise_in_float32
@@ -92,6 +91,7 @@ class TableParser:
     _average: Callable[[Vector], Vector] | None = None
     _time_format: str | None = None
     _times: Vector | None = None
+    _ambiguities: list[tuple[str, str]] = field(default_factory=list)
     _written_time: str = ""
     _early_test_rows: str | None = None
     _left_out: dict[str, str] = field(default_factory=dict)
@@ -114,7 +114,7 @@ class TableParser:
                 self._note_likely_codes(label)
         client = None if client_index is None else self._parse_client_ids(main.column(client_index))
         if client is not None:
-            self._reject_doubtful_clients(client)
+            self._note_doubtful_clients(client)
         if client is not None and self.scaling == "client":
             self._owners = client.values
         options = self.time or TimeOptions()
@@ -126,7 +126,7 @@ class TableParser:
             labels = [_average_label(label, order) for label in labels]
         features, dropped = self._parse_inputs(label_indices, client_index, {*time_indices, recording_index})
         features = self._leave_out_label_columns(features, labels[0], [main.names[index] for index in label_indices])
-        self._reject_likely_codes()
+        self._question_likely_codes()
         if self.allows_unknown_targets and len(labels) > 1:
             labels = _mark_unknown_targets(labels)
         keep = self._select_complete_rows(features, labels, client, order)
@@ -157,7 +157,7 @@ class TableParser:
             table = table.take(_sort_by_time(table, order, rows, by_content=options.repeated == "auto"))
         elif not keep.all():
             table = table.take(rows)
-        return replace(table, warnings=tuple(self._warnings))
+        return replace(table, warnings=tuple(self._warnings), ambiguities=tuple(self._ambiguities))
 
     def _find_labels(self) -> list[int]:
         """Return the label columns. A pattern passes over those that are already listed or have another role."""
@@ -226,7 +226,7 @@ class TableParser:
         if doubt is not None and reading.is_favored:
             self._warnings.append(("time", doubt))
         elif doubt is not None:
-            _refuse("time", doubt)
+            self._ambiguities.append(("time", doubt))
         if is_test.any():
             latest = np.full(devices.max() + 1, -np.inf)
             np.maximum.at(latest, devices[~is_test], times[~is_test])
@@ -295,7 +295,7 @@ class TableParser:
         if is_open and (codes := list_likely_codes(column.values)):
             self._likely_codes[column.name] = codes
 
-    def _reject_likely_codes(self) -> None:
+    def _question_likely_codes(self) -> None:
         if not self._likely_codes:
             return
         codes = {name: ", ".join(f"{code:.15g}" for code in found) for name, found in self._likely_codes.items()}
@@ -305,7 +305,9 @@ class TableParser:
         advice = f"if that marks a missing reading, set `missing_values: {{{entries}}}`"
         if self.missing_values:
             advice += ", and add your other codes by column"
-        _refuse("missing_values", f"{problem}; {advice}; for a reading, give its column the empty list []")
+        self._ambiguities.append(
+            ("missing_values", f"{problem}; {advice}; for a reading, give its column the empty list []")
+        )
 
     def _find_clients_of_test_rows(self, client: LabelColumn) -> Vector | None:
         main, *others = self.files
@@ -521,7 +523,9 @@ class TableParser:
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
         if self.scaling is None and find_columns_imprecise_in_float32(present):
             problem = f"the column {column.name!r} of {self.files[0].path} holds {PRECISION_LOSS_MESSAGE}"
-            _refuse(key, f"{problem}, or set `data.normalize: channel`; if they are IDs, list the column in `data.ids`")
+            self._ambiguities.append(
+                (key, f"{problem}, or set `data.normalize: channel`; if they are IDs, list the column in `data.ids`")
+            )
         self._note_likely_codes(column)
         exact = column.values if self._average is None else self._average(column.values)
         if self.scaling is not None and is_damaged_by_float32(exact, self._owners):
@@ -607,17 +611,19 @@ class TableParser:
                 raise ColumnError("label", f"{problem}; correct the cell, or add it to `missing_values`")
             if self.rename_labels is None:
                 advice = "add it to `missing_values`, or set `rename_labels: {}` to make each value a class"
-                _refuse("label", f"{problem}; correct the cell, {advice}")
+                self._ambiguities.append(("label", f"{problem}; correct the cell, {advice}"))
         if has_mostly_distinct_values(len(classes), len(codes)):
             problem = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
             advice = "choose a column of classes, or write numbers without units"
             raise ColumnError("label", f"{problem}, such as {classes[0][:40]!r}; {advice}")
-        self._reject_doubtful_classes(classes)
+        self._note_doubtful_classes(classes)
         # "Average" may be a class, unless it only ends the table.
         last = classes[int(values[-1])] if np.count_nonzero(values == values[-1]) == 1 else ""
         if SUMMARY_NAME.fullmatch(last) and not self._is_confirmed(last):
             problem = f"{last!r} in {self._describe_row_location(len(values) - 1)} may mark a row of totals"
-            _refuse("rename_labels", f"{problem}; remove the row, or write {{{last!r}: {last!r}}} for a class")
+            self._ambiguities.append(
+                ("rename_labels", f"{problem}; remove the row, or write {{{last!r}: {last!r}}} for a class")
+            )
         return LabelColumn(column.name, values, classes)
 
     def _is_confirmed(self, label: str) -> bool:
@@ -635,17 +641,19 @@ class TableParser:
             self._warnings.append(("rename_labels", f"{problem}; `rename_labels: {{}}` keeps them apart"))
         return [text[:-1] if text in merged else text for text in texts]
 
-    def _reject_doubtful_classes(self, classes: Sequence[str]) -> None:
+    def _note_doubtful_classes(self, classes: Sequence[str]) -> None:
         for name in PLACEHOLDERS:
             if name in classes and not self._is_confirmed(name):
                 advice = f"write {{{name!r}: ''}} to make it a missing value, or {{{name!r}: {name!r}}} for a class"
-                _refuse("rename_labels", f"the label {name!r} may mean unknown; {advice}")
+                self._ambiguities.append(("rename_labels", f"the label {name!r} may mean unknown; {advice}"))
         for group in group_similar_names(classes):
             if not all(map(self._is_confirmed, group)):
                 first, second = map(repr, group[:2])
                 advice = f"write {{{second}: {first}}} to merge them, or {{{first}: {first}, {second}: {second}}}"
                 problem = f"the labels {first} and {second} may be one class"
-                _refuse("rename_labels", f"{problem}; {advice} to keep them apart. {{}} keeps all labels as they are")
+                self._ambiguities.append(
+                    ("rename_labels", f"{problem}; {advice} to keep them apart. {{}} keeps all labels as they are")
+                )
 
     def _parse_client_ids(self, column: TableColumn) -> LabelColumn:
         """Parse the column of client ids. Integers are compared as numbers, and all other ids as text."""
@@ -667,18 +675,20 @@ class TableParser:
         names, values = _encode_categories(ids, codes, order)
         return LabelColumn(column.name, values, names)
 
-    def _reject_doubtful_clients(self, client: LabelColumn) -> None:
+    def _note_doubtful_clients(self, client: LabelColumn) -> None:
         names = client.texts or ()
         for index, name in enumerate(names):
             if SUMMARY_NAME.fullmatch(name):
                 where = self._describe_row_location(int(np.argmax(client.values == index)))
                 advice = "remove such rows, or rename the client in the file if it is one"
-                _refuse("client", f"{name!r} in {where} may mark totals or averages; {advice}")
+                self._ambiguities.append(("client", f"{name!r} in {where} may mark totals or averages; {advice}"))
         alike = _list_similar_names(names)
         # Among many generated IDs, a few differ only in case by chance.
         if 100 * len(alike) > len(names):
             problem = f"these IDs differ only in case or a final period: {join_names_for_message(alike)}"
-            _refuse("client", f"{problem}; in the file, spell them alike if they are one client, or else rename one")
+            self._ambiguities.append(
+                ("client", f"{problem}; in the file, spell them alike if they are one client, or else rename one")
+            )
 
     def _select_complete_rows(
         self,
@@ -746,12 +756,6 @@ def _sort_by_time(table: ParsedTable, order: RowOrder, rows: Ints, *, by_content
 
 def _list_similar_names(names: Iterable[str]) -> list[str]:
     return [" and ".join(map(repr, group)) for group in group_similar_names(names)]
-
-
-def _refuse(key: str, problem: str) -> None:
-    """Raise ColumnError for an ambiguous table, unless a stored run has already taken the usual reading."""
-    if not is_loading_saved_scenario():
-        raise ColumnError(key, problem)
 
 
 def _describe_lost_users(client: LabelColumn | None, keep: Mask) -> str:

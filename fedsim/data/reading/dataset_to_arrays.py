@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.reading.arrays import CLIENT_ID_ARRAY, ColumnNames
 from fedsim.data.reading.similar_labels import group_similar_names
@@ -61,12 +60,14 @@ class DatasetArrays:
     has_client_ids : whether the examples come with client IDs.
     feature_names : the names of the features, if they are columns of a table.
     class_names : the class names, if the labels were text.
+    ambiguities : as in `Partitioned`.
     """
 
     arrays: Mapping[str, Array]
     has_client_ids: bool = False
     feature_names: tuple[str, ...] = ()
     class_names: Array | None = None
+    ambiguities: tuple[tuple[str, str], ...] = ()
 
 
 def convert_custom_dataset_to_arrays(data: Any, columns: ColumnNames, client_column: str = "client") -> DatasetArrays:
@@ -85,7 +86,7 @@ def convert_custom_dataset_to_arrays(data: Any, columns: ColumnNames, client_col
     with tracking_dataset_memory_use():
         examples = _convert_dataset_to_arrays(data, columns)
     id_names = client_column, f"{client_column}_test"
-    _reject_unknown_array_names(examples.arrays, *id_names)
+    examples = replace(examples, ambiguities=_list_ambiguities([examples], *id_names))
     for name in id_names:
         # pandas holds text as Python objects.
         if name in examples.arrays and _is_array_of_strings(examples.arrays[name]):
@@ -128,13 +129,7 @@ def _convert_dataset_to_arrays(data: Any, columns: ColumnNames) -> DatasetArrays
         arrays = {
             str(n): convert_to_array(str(n), v) for n, v in data.items() if (is_mask or n != "test") and v is not None
         }
-        return (
-            DatasetArrays(arrays)
-            if is_mask
-            else _append_client_test_sets(
-                DatasetArrays(arrays, has_client_ids=True), _convert_client_test_sets(tests, columns)
-            )
-        )
+        return DatasetArrays(arrays) if is_mask else _add_client_test_sets(arrays, tests, columns)
     if is_dataframe(data):
         raise InvalidPluginError("some parts of the data are frames and others are not; give all in one form")
     if is_huggingface_dataset(data):
@@ -173,15 +168,16 @@ def convert_to_array(name: str, value: Any) -> Array:
         raise InvalidPluginError(f"{name} is not an array: {' '.join(str(error).split())}") from error
 
 
-def _reject_unknown_array_names(names: Iterable[str], *more: str) -> None:
-    """Raise an error if a custom dataset returns an array under an unknown name, such as a misspelled `x_test`.
-
-    Such an array would otherwise be ignored silently.
-    """
-    for name in names:
-        if name not in (*ARRAY_NAMES, *more) and not is_loading_saved_scenario():
-            hint = did_you_mean(name, ARRAY_NAMES) or f"; arrays are called {', '.join(ARRAY_NAMES)}"
-            raise InvalidPluginError(f"the dataset's entry {name} is not a known array{hint}")
+def _list_ambiguities(parts: Iterable[DatasetArrays], *more_names: str) -> tuple[tuple[str, str], ...]:
+    """Return the parts' ambiguities, and one for each array that would be ignored, such as a misspelled `x_test`."""
+    found: list[tuple[str, str]] = []
+    for part in parts:
+        found += part.ambiguities
+        for name in part.arrays:
+            if name not in (*ARRAY_NAMES, *more_names):
+                hint = did_you_mean(name, ARRAY_NAMES) or f"; arrays are called {', '.join(ARRAY_NAMES)}"
+                found.append(("path", f"the dataset's entry {name} is not a known array{hint}"))
+    return tuple(found)
 
 
 def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) -> DatasetArrays:
@@ -200,7 +196,7 @@ def _combine_train_and_test_sets(first: Any, second: Any, columns: ColumnNames) 
     if len(lengths) == 1:
         id_names = (train.arrays.keys() & test.arrays.keys()) - {*TUPLE_ARRAY_NAMES, "test"}
         test_arrays = {**test_arrays, **{f"{name}_test": test.arrays[name] for name in sorted(id_names)}}
-    return replace(train, arrays={**train.arrays, **test_arrays})
+    return replace(train, arrays={**train.arrays, **test_arrays}, ambiguities=train.ambiguities + test.ambiguities)
 
 
 def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> DatasetArrays:
@@ -220,17 +216,16 @@ def _reorder_columns(name: str, part: DatasetArrays, first: DatasetArrays) -> Da
     return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, indices]}, feature_names=first.feature_names)
 
 
-def _convert_client_test_sets(data: Any, columns: ColumnNames) -> tuple[Part, ...]:
+def _add_client_test_sets(arrays: Mapping[str, Array], data: Any, columns: ColumnNames) -> DatasetArrays:
     if not isinstance(data, list | tuple):
         raise InvalidPluginError(f"test must be a list with one (x, y) for each client, got {type(data).__name__}")
-    return tuple(
-        _extract_features_and_targets(f"test[{index}]", _convert_dataset_to_arrays(part, columns))
-        for index, part in enumerate(data)
-    )
+    datasets = [_convert_dataset_to_arrays(part, columns) for part in data]
+    tests = [_extract_features_and_targets(f"test[{index}]", part) for index, part in enumerate(datasets)]
+    examples = DatasetArrays(arrays, has_client_ids=True, ambiguities=_list_ambiguities(datasets))
+    return _append_client_test_sets(examples, tests)
 
 
 def _extract_features_and_targets(name: str, part: DatasetArrays) -> Part:
-    _reject_unknown_array_names(part.arrays)
     lacking = [key for key in ("x", "y") if key not in part.arrays]
     if lacking:
         raise InvalidPluginError(
@@ -279,7 +274,9 @@ def _concatenate_client_datasets(data: Sequence[Any], columns: ColumnNames) -> D
         "y": np.concatenate([y for _, y in parts]),
         CLIENT_ID_ARRAY: np.repeat(np.arange(len(parts)), [len(x) for x, _ in parts]),
     }
-    combined = DatasetArrays(arrays, has_client_ids=True, feature_names=datasets[0].feature_names)
+    combined = DatasetArrays(
+        arrays, has_client_ids=True, feature_names=datasets[0].feature_names, ambiguities=_list_ambiguities(datasets)
+    )
     return combined if tests is None else _append_client_test_sets(combined, tests)
 
 
@@ -454,13 +451,14 @@ def _encode_text_labels(examples: DatasetArrays) -> DatasetArrays:
             "use the same kind of labels in both"
         )
     values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
+    ambiguities = list(examples.ambiguities)
     for group in group_similar_names(values.tolist()):
         is_trained = np.isin(group, parts.get("y", values).astype(str))
-        if not is_trained.all() and not is_loading_saved_scenario():
+        if not is_trained.all():
             problem = f"the labels {group[0]!r} and {group[1]!r} may be one class, but only one occurs in training"
-            raise InvalidPluginError(f"{problem}; spell them alike, or number the classes yourself")
+            ambiguities.append(("path", f"{problem}; spell them alike, or number the classes yourself"))
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
-    return replace(examples, arrays={**examples.arrays, **coded}, class_names=values)
+    return replace(examples, arrays={**examples.arrays, **coded}, class_names=values, ambiguities=tuple(ambiguities))
 
 
 def _is_array_of_strings(part: Array) -> bool:

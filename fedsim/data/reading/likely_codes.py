@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.contracts import Vector
 from fedsim.data.intended_use import allows_unknown_targets
 
@@ -57,8 +56,8 @@ def list_likely_codes(values: Vector) -> list[float]:
     return codes
 
 
-def reject_codes_in_arrays(arrays: Mapping[str, npt.NDArray[Any]]) -> None:
-    """Raise ScenarioError for a likely code in a column of `x`, or among regression targets."""
+def find_codes_in_arrays(arrays: Mapping[str, npt.NDArray[Any]]) -> Iterator[tuple[str, str]]:
+    """Yield a problem for a likely code in a column of `x`, or among regression targets."""
     for name in ("x",) if allows_unknown_targets() else ("x", "y"):
         array = arrays[name]
         if array.ndim > 2 or array.dtype.kind not in ("fi" if name == "x" else "f"):
@@ -71,4 +70,4 @@ def reject_codes_in_arrays(arrays: Mapping[str, npt.NDArray[Any]]) -> None:
             for code in set(find_likely_codes(columns[:, index].astype(np.float64))) & {*ends[is_suspect]}:
                 problem = f"{code:.15g} recurs far outside all other values in column {index} of {name}"
                 advice = "if it marks a missing reading, fill it or leave such rows out; otherwise set"
-                refuse_new_run(f"data.missing_values: {problem}; {advice} `missing_values: []`")
+                yield "missing_values", f"{problem}; {advice} `missing_values: []`"

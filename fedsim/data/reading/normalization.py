@@ -11,7 +11,6 @@ import numpy.typing as npt
 from annotated_types import Gt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.data.intended_use import list_fitting_rows
 from fedsim.data.partitioned import Features, Partitioned, standardize_features
 
@@ -56,8 +55,10 @@ Normalization = ChannelStatistics | Literal["channel"] | None
 """The type of `data.normalise`: given statistics, `channel` to compute them from the training set, or None."""
 
 
-def reject_blurred_channels(x: npt.NDArray[Any], layout: str | None, names: Sequence[str] = ()) -> None:
-    """Raise ScenarioError if float32, in which arrays are stored before they are scaled, would blur a channel."""
+def find_blurred_channels(
+    x: npt.NDArray[Any], layout: str | None, names: Sequence[str] = ()
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem if float32, in which arrays are stored before they are scaled, would blur a channel."""
     if x.dtype.kind not in "fiu" or x.dtype.itemsize <= 4:
         return
     if layout == "series":
@@ -69,7 +70,7 @@ def reject_blurred_channels(x: npt.NDArray[Any], layout: str | None, names: Sequ
         if is_blurred_by_float32(sample[:, index]) and is_blurred_by_float32(x[:, index]):
             name = f"the column {names[index]!r}" if names else f"channel {index} of x"
             problem = f"{name} varies too little for float32, in which it is stored before it is scaled"
-            refuse_new_run(f"data.normalise: {problem}; subtract its offset of about {x[:, index].mean():.9g}")
+            yield "normalise", f"{problem}; subtract its offset of about {x[:, index].mean():.9g}"
 
 
 def is_blurred_by_float32(values: npt.NDArray[Any]) -> bool:

@@ -9,7 +9,6 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.key_history import is_same_setting
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.iid import Iid
@@ -150,11 +149,6 @@ def find_file_problems(config: TableOptions, folder: str) -> Iterator[tuple[str,
             mark_rows_from(config.test_after, table)
         if config.clients is None and find_client_column(config, folder) is None:
             yield "clients", _NEEDS_CLIENTS
-        has_several_clients = table.client is not None and len(table.client.texts or ()) > 1
-        lacks_test_clients = has_several_clients and config.test_path is not None and table.test_clients is None
-        if config.window is not None and lacks_test_clients and not is_loading_saved_scenario():
-            advice = f"add the column {config.client!r}" if config.client else "give a folder with a file for each"
-            yield "test_path", f"names no clients, so a window may span two; {advice}, even if there is only one"
     except ColumnError as error:
         yield error.key, error.message
 

@@ -107,6 +107,7 @@ class ParsedTable:
     label_columns : the names of the file's columns that make up the target.
     left_out : the reason for each column that is not used because it could reveal the label.
     early_test_rows : says which rows of the test file are no later than their recording's training rows, if any.
+    ambiguities : (key, message) for each guess that a key must decide.
     announced : the warnings that have been given, and the features that they named for a lack of training values.
     """
 
@@ -130,6 +131,7 @@ class ParsedTable:
     label_columns: tuple[str, ...] = ()
     left_out: Mapping[str, str] = field(default_factory=dict)
     early_test_rows: str | None = None
+    ambiguities: tuple[tuple[str, str], ...] = ()
     announced: set[str] = field(default_factory=set)
 
     @property

@@ -51,6 +51,7 @@ from fedsim.data.reading.table_parsing import (
     has_pooled_split,
     is_forecast,
     leaves_split_open,
+    list_ambiguities,
     list_named_inputs,
     name_table,
     parse_table,
@@ -106,6 +107,7 @@ def load_table(
         if split.num_clients < len(names):
             trained = set(clients)
             users = DataUsers(clients, tuple(name for name in names if name not in trained))
+    split = split.add_ambiguities(list_ambiguities(config, whole))
     del whole
     table, untrained = drop_untrained_features(table, split, list_named_inputs(config))
     # Another seed, or `validation`, may leave out other columns than the scenario's warnings have named.

@@ -12,7 +12,6 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.core.config.input_files import InputFile, hash_input_file, resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.data.intended_use import allows_unknown_targets
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.indices import find_indices
@@ -39,7 +38,7 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
     """Parse the table, or return the cached result. Raise ColumnError for any problem."""
     members = _list_members(config, folder)
     hashes = [hash_input_file(InputFile(("data", key), "", path)).sha256 for key in members for path in members[key]]
-    source = members, hashes, _get_dialect(config), config.decimal, is_loading_saved_scenario()
+    source = members, hashes, _get_dialect(config), config.decimal
     identity = repr((source, _list_parser_options(config, folder)))
     # These keys matter only if the table has dates.
     dated_identity = repr((identity, config.split_by, leaves_split_open(config)))
@@ -51,20 +50,36 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
     ignores_dates = config.time is None and config.split_by == "random"
     with _naming_keys(config, folder):
         dates = () if config.time or ignores_dates else find_dates(files[0], _list_free_columns(config, files[0]))
-        if dates and splits_by_time(config) and not is_loading_saved_scenario():
-            _require_rows_in_order(config, files[0], dates, find_client_column(config, folder))
+        found: list[tuple[str, str]] = []
+        if dates and splits_by_time(config):
+            found += _find_rows_out_of_order(config, files[0], dates, find_client_column(config, folder))
         followed = follow_dates(config, dates) if dates and leaves_split_open(config) else config
         options = _list_parser_options(followed, folder)
         try:
-            table = replace(TableParser(files, *options).parse(), dates=dates)
+            table = TableParser(files, *options).parse()
         except ColumnError as error:
             if followed is not config and error.key == "time":
                 raise ColumnError("time", f"{error.message}; {advise_on_found_dates(dates[0])}") from None
             raise
+    for key, text in table.ambiguities:
+        advice = f"; {advise_on_found_dates(dates[0])}" if followed is not config and key == "time" else ""
+        found.append((_name_key(config, key), text + advice))
+    table = replace(table, dates=dates, ambiguities=tuple(found))
     cache[dated_identity if dates or ignores_dates else identity] = table
     if followed is not config:
         cache[repr((source, options))] = table
     return table
+
+
+def list_ambiguities(config: TableOptions, table: ParsedTable) -> list[tuple[str, str]]:
+    """Return (key, message) for each guess about a table for which a new run is refused."""
+    found = list(table.ambiguities)
+    has_several_clients = table.client is not None and len(table.client.texts or ()) > 1
+    lacks_test_clients = has_several_clients and config.test_path is not None and table.test_clients is None
+    if config.window is not None and lacks_test_clients:
+        advice = f"add the column {config.client!r}" if config.client else "give a folder with a file for each"
+        found.append(("test_path", f"names no clients, so a window may span two; {advice}, even if there is only one"))
+    return found
 
 
 def open_files(config: TableOptions, folder: str) -> list[TableFile]:
@@ -138,12 +153,13 @@ def _naming_keys(config: TableOptions, folder: str) -> Iterator[None]:
         error = raised
         if isinstance(error, ReadError):
             error = _convert_read_error(error, _list_members(config, folder).get("path", []))
-        key = error.key
-        if key == "client" and config.client is None:
-            key = "partition.column"
-        elif key in ("path", "test_path") and isinstance(config, FrameTable):
-            key = "dataset"
-        raise ColumnError(key, error.message) from None
+        raise ColumnError(_name_key(config, error.key), error.message) from None
+
+
+def _name_key(config: TableOptions, key: str) -> str:
+    if key == "client" and config.client is None:
+        return "partition.column"
+    return "dataset" if key in ("path", "test_path") and isinstance(config, FrameTable) else key
 
 
 def _list_free_columns(config: TableOptions, file: TableFile) -> list[int]:
@@ -178,10 +194,10 @@ def advise_on_found_dates(names: tuple[str, ...]) -> str:
     return f"a key for these dates also needs {spell_time_key(names)}, and `data.split_by: random` ignores them"
 
 
-def _require_rows_in_order(
+def _find_rows_out_of_order(
     config: TableOptions, file: TableFile, dates: tuple[tuple[str, ...], ...], client: str | None
-) -> None:
-    """Refuse to take the rows' order for their order in time if the dates contradict it."""
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem if the dates contradict the order of the rows."""
     groups = {"client": client or config.partition.id_column, "recording": config.recording}
     codes = [file.column(find_column(file, name, key)).cells.factorize()[1] for key, name in groups.items() if name]
     recordings = number_combinations(np.zeros(file.num_rows, np.int64), *codes)
@@ -190,7 +206,7 @@ def _require_rows_in_order(
     if all(falls >= (10 * max(1, rises) if config.split_by else 1) for rises, falls in counts):
         advice = "" if config.split_by else ", or `data.split_by: time` if the earliest row comes first"
         problem = f"the rows are not in the order of the dates in {dates[0][0]!r}"
-        raise ColumnError("time", f"{problem}; set {spell_time_key(dates[0])} to sort them{advice}")
+        yield "time", f"{problem}; set {spell_time_key(dates[0])} to sort them{advice}"
 
 
 def _choose_scaling(config: TableOptions) -> Literal["channel", "client"] | None:

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from fedsim.backends.host_checks import require_library
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import CHECKPOINT_FOLDER, ROUNDS_FILE
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.branch.point import require_start
@@ -91,8 +90,8 @@ class Parent:
             metrics=MetricsConfig(),
             checkpoint=CheckpointConfig(every=self.round),
         )
-        with loading_saved_scenario(), self.run.metadata.naming_its_release():
-            return build_experiment(scenario, None, self.run.inputs, branch=self.run.branch)
+        with self.run.metadata.naming_its_release():
+            return build_experiment(scenario, None, self.run.inputs, branch=self.run.branch, is_stored=True)
 
     def fetch_checkpoint(
         self, experiment: Experiment, scratch: Path, note: Callable[[str], None]

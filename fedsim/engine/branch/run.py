@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,6 @@ import numpy as np
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import ROUND_TABLES
 from fedsim.engine.branch.changes import Change, describe_history, explain_idle_change, list_changes
 from fedsim.engine.branch.parent import Parent
@@ -48,6 +47,7 @@ from fedsim.run_folder.previous_run import require_passwords
 from fedsim.run_folder.reader import RunRecord
 from fedsim.run_folder.trained_by import continue_after, describe_releases
 from fedsim.scenario import STUDY_SECTIONS, Scenario, find_warnings, override, scenario_hash, slugify
+from fedsim.scenario.loading import override_stored
 from fedsim.scenario.raw_scenario import DICT_FILE_NAME, Overrides
 from fedsim.store.run_folders import read_run_record
 from fedsim.store.service_sink import check_service_token
@@ -91,8 +91,8 @@ def execute_branch(
     if len(trained_by) > 1 and not sinks:
         note(describe_releases(trained_by))
     point = _describe_branch_point(parent, before, changes)
-    with loading_saved_scenario(), _blaming_parent(parent):
-        experiment = build_experiment(scenario, branch=point)
+    with _blaming_parent(parent):
+        experiment = build_experiment(scenario, branch=point, is_stored=True)
     check_clients_can_follow(before, experiment, changes)
     if experiment.client_evaluation is not None:
         reject_scores_on_training_examples(scenario, experiment.data)
@@ -154,9 +154,9 @@ def _change_scenario(
 ) -> tuple[Scenario, list[Change]]:
     past = parent.run
     single_run = [(name, None) for name in sorted(STUDY_SECTIONS) if getattr(past.scenario, name) is not None]
-    checks = loading_saved_scenario() if past.metadata.began_in_earlier_release else nullcontext()
-    with checks, past.metadata.keeping_its_built_ins():
-        scenario = override(past.scenario, [*single_run, *overrides])
+    apply = override_stored if past.metadata.began_in_earlier_release else override
+    with past.metadata.keeping_its_built_ins():
+        scenario = apply(past.scenario, [*single_run, *overrides])
         changes = list_changes(past.scenario, scenario, parent.round)
         warned = set()
         for warning in find_warnings(scenario, single_run=True):

@@ -26,11 +26,14 @@ def build_environment_info(
     data: ClientData,
     inputs: Sequence[HashedInputFile],
     read_labels: LabelReader | None = None,
+    *,
+    is_stored: bool = False,
 ) -> EnvironmentInfo:
     """Collect the run's settings that client sampling depends on, such as the seed and the number of clients."""
     # The result is used as a cache key, so it must differ if the input files differ.
     content = "".join(file.sha256 for file in inputs)
-    return describe_clients(data, scenario.seed, scenario.folder, content, read_labels)
+    world = describe_clients(data, scenario.seed, scenario.folder, content, read_labels)
+    return replace(world, is_stored=is_stored, client_names=replace(world.client_names, prefers_names=is_stored))
 
 
 def build_availability(

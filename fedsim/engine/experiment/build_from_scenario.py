@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import cast
 
 import numpy as np
@@ -13,23 +14,20 @@ import numpy as np
 from fedsim.clients.update_random_projection import MAX_UNPROJECTED_SIZE
 from fedsim.core import ClientData, FedsimError, Layout, Population, Rule, ScenarioError, TargetSpec
 from fedsim.core.config.input_files import HashedInputFile, require_unchanged_input_files, resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.contracts import Parameters, compute_objective_weights
 from fedsim.core.strategy_traits import read_traits
 from fedsim.data import Partitioned
 from fedsim.data.client_labels import LabelReader
-from fedsim.data.reading.arrays import detect_channels_last
 from fedsim.data.server_examples import take_server_examples
-from fedsim.data.traits import read_data_traits
 from fedsim.engine.experiment import uplink_compression
-from fedsim.engine.experiment.ambiguities import reject_ambiguous_task
+from fedsim.engine.experiment.ambiguities import find_layout_ambiguities, find_task_ambiguities
 from fedsim.engine.experiment.app_probes import ask_for_sizes
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
 from fedsim.engine.experiment.client_evaluation import choose_scored_clients
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.declared_padding import ignore_declared_padding
-from fedsim.engine.experiment.embedded_columns import reject_unfit_embeddings
+from fedsim.engine.experiment.embedded_columns import find_unfit_embeddings
 from fedsim.engine.experiment.model_inputs import (
     cast_features,
     check_vocabulary,
@@ -72,6 +70,7 @@ def build_experiment(
     inputs: Sequence[HashedInputFile] | None = None,
     *,
     branch: BranchPoint | None = None,
+    is_stored: bool = False,
 ) -> Experiment:
     """Load a scenario's data and build the components of its run. Nothing is trained, and no worker is started.
 
@@ -83,6 +82,7 @@ def build_experiment(
     data : the scenario's data for its seed, if the caller has already loaded it.
     inputs : the expected hashes of the scenario's input files, if they were recorded earlier.
     branch : where the run left its parent, if it is a branch.
+    is_stored : whether the run has begun. It then keeps the usual reading of an input for which a new run is refused.
 
     Returns
     -------
@@ -105,7 +105,7 @@ def build_experiment(
         hashed_inputs = hash_input_files(scenario, inputs or ())
         if inputs is not None:
             require_unchanged_input_files(inputs, hashed_inputs, "since this run was planned")
-        experiment = _build_experiment_components(scenario, data, hashed_inputs, branch)
+        experiment = _build_experiment_components(scenario, data, hashed_inputs, branch, is_stored=is_stored)
         require_unchanged_input_files(hashed_inputs)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
@@ -143,16 +143,6 @@ def convert_data_for_model(scenario: Scenario, data: ClientData) -> ClientData:
         targets = TargetSpec.from_data(data)
         outputs = (loss or choose_default_loss(targets)).count_output_units(targets)
         check_vocabulary(scenario.model, data, read_model_traits(scenario.model).vocabulary or outputs)
-    uses_channels = (
-        scenario.model.is_convolutional or scenario.client.augment or read_data_traits(scenario.data).normalise
-    )
-    # The data of a stored run was already accepted when the run began.
-    is_layout_unset = read_data_traits(scenario.data).layout is None and not is_loading_saved_scenario()
-    if uses_channels and is_layout_unset and detect_channels_last(data.input_shape):
-        text = (
-            f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
-        )
-        raise ScenarioError(f"data.layout: {text}, or `layout: channels_first` if the first axis is the channels")
     may_take_tokens = scenario.model.takes_token_ids or scenario.model.is_custom_module
     if isinstance(scenario.model, RecurrentNetwork):
         may_take_tokens = len(data.input_shape) == 1
@@ -165,21 +155,29 @@ def is_main_thread() -> bool:
 
 
 def _build_experiment_components(
-    scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInputFile, ...], branch: BranchPoint | None
+    scenario: Scenario,
+    data: ClientData | None,
+    inputs: tuple[HashedInputFile, ...],
+    branch: BranchPoint | None,
+    *,
+    is_stored: bool,
 ) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not is_main_thread():
         raise ScenarioError(
             "client.timeout_s: a timeout works only in the main thread; call fedsim from there, or remove this key"
         )
     if data is None:
-        data = scenario.load_data()
+        data = scenario.read_data()[0] if is_stored else scenario.load_data()
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
     data = convert_data_for_model(scenario, data)
+    if not is_stored:
+        _refuse(find_layout_ambiguities(scenario, data))
     scenario = fit_model(scenario, data)
-    reject_unfit_embeddings(scenario, data)
+    if not is_stored:
+        _refuse(find_unfit_embeddings(scenario, data))
     data = ignore_declared_padding(scenario, data)
     try:
-        return _assemble_experiment(scenario, data, inputs, branch)
+        return _assemble_experiment(scenario, data, inputs, branch, is_stored=is_stored)
     except ExtraOutputsError:
         restored = restore_label_numbers(scenario, data)
         if restored is None:
@@ -187,11 +185,21 @@ def _build_experiment_components(
     if restored.input_dtype != np.int64:
         message = "model: warning: has %d outputs for %d labels, so label k trains output k, and the others are spare"
         log.warning(message, restored.num_classes, data.num_classes)
-    return _assemble_experiment(scenario, restored, inputs, branch)
+    return _assemble_experiment(scenario, restored, inputs, branch, is_stored=is_stored)
+
+
+def _refuse(problems: Iterable[tuple[str, str]]) -> None:
+    for key, text in problems:
+        raise ScenarioError(f"{key}: {text}")
 
 
 def _assemble_experiment(
-    scenario: Scenario, data: ClientData, inputs: tuple[HashedInputFile, ...], branch: BranchPoint | None
+    scenario: Scenario,
+    data: ClientData,
+    inputs: tuple[HashedInputFile, ...],
+    branch: BranchPoint | None,
+    *,
+    is_stored: bool,
 ) -> Experiment:
     held_out = None
     if scenario.held_out_fraction is not None:
@@ -207,7 +215,7 @@ def _assemble_experiment(
     if count := scenario.server.examples or read_traits(scenario.strategy.rule).num_server_examples:
         key = "server.examples" if scenario.server.examples else "strategy.root_examples"
         data, server_examples = take_server_examples(data, count, scenario.seed, held_out, key)
-    info = build_environment_info(scenario, data, inputs, read_labels=read_labels)
+    info = build_environment_info(scenario, data, inputs, read_labels=read_labels, is_stored=is_stored)
     server = scenario.buffered_server
     devices = Devices() if scenario.effective_devices is None and server is not None else scenario.effective_devices
     membership = find_members(scenario.groups, info) if scenario.groups else None
@@ -232,7 +240,7 @@ def _assemble_experiment(
         )  # p_i is the probability that a client replies.
     sizes = data.num_examples
     if scenario.client.app is not None and strategy.weights == "examples" and scenario.client.sizes == "replies":
-        sizes = ask_for_sizes(scenario, data, build_experiment)
+        sizes = ask_for_sizes(scenario, data, partial(build_experiment, is_stored=is_stored))
     weights = compute_objective_weights(strategy.weights, sizes)
     if held_out is not None:
         process = ProcessWithoutHeldOutClients(process, held_out)
@@ -248,7 +256,7 @@ def _assemble_experiment(
     if attackers is not None:
         population = replace(population, attackers=attackers)
     check_robust_rule(scenario, population, process)
-    if not is_loading_saved_scenario():
+    if not is_stored:
         reject_methods_without_effect(scenario, data, population)
     needs_probabilities = (strategy.rule or strategy).needs_probabilities()
     if needs_probabilities and population.probabilities is None:
@@ -275,7 +283,7 @@ def _assemble_experiment(
         clock,
         inputs,
         server_examples=server_examples,
-        is_stored=is_loading_saved_scenario(),
+        is_stored=is_stored,
         membership=membership,
         branch=branch,
         _read_labels=read_labels,
@@ -290,7 +298,8 @@ def _assemble_experiment(
     if experiment.task is not None:
         _ = experiment.evaluator  # This rejects a faulty model or loss before round 1.
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
-    reject_ambiguous_task(experiment)
+    if not is_stored:
+        _refuse(find_task_ambiguities(experiment))
     check_model_is_private(experiment)
     if experiment.uplink_compression_settings is not None:
         # Peers send the difference to their public copies.

@@ -159,7 +159,9 @@ class Experiment:
     @property
     def environment_info(self) -> EnvironmentInfo:
         """The run's settings that client sampling depends on, such as the seed and the number of clients."""
-        return attendance.build_environment_info(self.scenario, self.data, self.inputs, self._read_labels)
+        return attendance.build_environment_info(
+            self.scenario, self.data, self.inputs, self._read_labels, is_stored=self.is_stored
+        )
 
     @property
     def num_nodes(self) -> int:

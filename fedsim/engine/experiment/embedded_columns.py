@@ -9,8 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedsim.core import ClientData, ScenarioError
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
+from fedsim.core import ClientData
 from fedsim.core.data import get_input_dtype
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.traits import read_data_traits
@@ -27,10 +26,10 @@ _SAMPLED_CLIENTS = 64
 _SAMPLED_ROWS = 8
 
 
-def reject_unfit_embeddings(scenario: Scenario, data: ClientData) -> None:
-    """Raise ScenarioError if a scaled column reaches an embedding, or if a column has more IDs than its embedding."""
+def find_unfit_embeddings(scenario: Scenario, data: ClientData) -> Iterator[tuple[str, str]]:
+    """Yield (key, message) if a scaled column reaches an embedding, or if a column has more IDs than its embedding."""
     model = scenario.model
-    if not isinstance(model, CustomModel) or get_input_dtype(data) != np.float32 or is_loading_saved_scenario():
+    if not isinstance(model, CustomModel) or get_input_dtype(data) != np.float32:
         return
     traits = read_data_traits(scenario.data)
     ids = dict(model.numbered_inputs)
@@ -49,10 +48,10 @@ def reject_unfit_embeddings(scenario: Scenario, data: ClientData) -> None:
             key = "normalise" if traits.normalise is not None else "divide_by"
             problem = f"scales the column {names[column]!r}, but the model embeds it, so IDs would be merged"
             advice = "list it in a table's `data.ids`, which keeps it unscaled, or remove this key"
-            raise ScenarioError(f"data.{key}: {problem}; {advice}")
-        if rows < ids[column]:
+            yield f"data.{key}", f"{problem}; {advice}"
+        elif rows < ids[column]:
             problem = f"embeds {rows:,} values of {names[column]!r}, but it has {ids[column]:,} with 0 for unseen ones"
-            raise ScenarioError(f"model: {problem}; give it a parameter `id_columns`, and take the size from that")
+            yield "model", f"{problem}; give it a parameter `id_columns`, and take the size from that"
 
 
 def _list_fractional_columns(data: ClientData) -> list[int]:

@@ -16,7 +16,6 @@ import torch
 
 from fedsim.clients import mkl
 from fedsim.core import FedsimError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.engine.experiment import Experiment, build_experiment
 from fedsim.engine.run.mkl_worker import call_in_worker
@@ -89,5 +88,5 @@ def compare_frozen_weights(
 
 def _hash_stored_model(folder: Path) -> str:
     run = read_previous_run(folder)
-    with loading_saved_scenario():
-        return build_experiment(run.scenario, None, run.inputs, branch=run.branch).trainer.frozen_sha256 or ""
+    experiment = build_experiment(run.scenario, None, run.inputs, branch=run.branch, is_stored=True)
+    return experiment.trainer.frozen_sha256 or ""

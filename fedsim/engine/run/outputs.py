@@ -44,6 +44,7 @@ from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import Scenario, dump
 from fedsim.scenario.serialization import hide_scenario_passwords
 from fedsim.store.missing_rounds import find_missing_rounds, format_database_gap_warning, resend_rounds_to_database
+from fedsim.store.service_sink import open_sinks
 from fedsim.store.sink import DatabaseSink, LocalBufferFileSink
 
 
@@ -74,7 +75,7 @@ class RunOutputs:
         )
         database = (DatabaseSink if destination is None else LocalBufferFileSink)(self.store, folder.path / SPOOL_FILE)
         hide_log(folder.path, scenario.metrics.sinks)
-        sinks = [database, *sinks, *scenario.metrics.open(folder.path)]
+        sinks = [database, *sinks, *open_sinks(scenario.metrics, folder.path)]
         self.recorder = RunEventRecorder(sinks, EventLog(folder.path), catalog)
         self.backup: RunResultsBackup | None = None
         self.warm_start: WarmStart | None = None

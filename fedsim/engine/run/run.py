@@ -17,7 +17,6 @@ from fedsim.backends.processes.fork_server_prestart import prestart_fork_server
 from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile, resolve_path
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.run_files import CLIENT_MODELS_FILE, NEW_ID_NOTE, PARAMS_FILE, ROUNDS_FILE
 from fedsim.core.strategy_traits import read_traits
 from fedsim.engine.branch.point import require_start
@@ -238,8 +237,7 @@ class Run:
         if client is None and self.final.get("num_clusters", 1) > 1:
             log.warning("warning: this is the mean of the clusters' models, which the run did not score; name a client")
         module = self._build_module(model, position)
-        with loading_saved_scenario():
-            return predict(model, module, data, position, reading)
+        return predict(model, module, data, position, reading)
 
     def _read_model(self, objects: Mapping[str, Any]) -> TrainedModel:
         from fedsim.engine.trained.model import TrainedModel
@@ -575,8 +573,8 @@ def open_existing_run(
             return
         require_cuda_if_requested(scenario.engine)
         require_library(previous.library, f"{folder.path} cannot be resumed, because this machine")
-        with loading_saved_scenario(), previous.metadata.naming_its_release():
-            experiment = build_experiment(scenario, data, previous.inputs, branch=previous.branch)
+        with previous.metadata.naming_its_release():
+            experiment = build_experiment(scenario, data, previous.inputs, branch=previous.branch, is_stored=True)
         require_same_reading(previous.metadata, experiment)
         digests = require_same_data(folder.path, experiment, options.pop("digests", None))
         require_free_names(folder.path, folder.user_files, list_optional_files(experiment))

@@ -12,7 +12,6 @@ import numpy.typing as npt
 import torch
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.model_input_fields import InputField, InputFields
 from fedsim.core.wording import join_names_for_message
 from fedsim.data.quadratic import QuadraticData
@@ -54,15 +53,14 @@ class TrainedModel:
             metadata = RunMetadata.read(folder)
         except METADATA_ERRORS as error:
             raise ScenarioError(f"{folder}: has no readable scenario; load its params.npz yourself") from error
-        metadata.find_passwords(folder)
+        metadata.find_passwords()
         record = read_preprocessing(folder)
-        with loading_saved_scenario():
-            if "model" in record:
-                config = load_model_config(folder, metadata, objects, loaded)
-            else:
-                reject_changed_settings(metadata, objects)
-                with use_python_objects_as_plugins([*objects.items()]), torch.enable_grad():
-                    config, record = _describe_from_data(folder, metadata)
+        if "model" in record:
+            config = load_model_config(folder, metadata, objects, loaded)
+        else:
+            reject_changed_settings(metadata, objects)
+            with use_python_objects_as_plugins([*objects.items()]), torch.enable_grad():
+                config, record = _describe_from_data(folder, metadata)
         return cls(folder, metadata, config, record, objects)
 
     def find_client(self, client: int | str | None) -> int | None:
@@ -114,7 +112,7 @@ def _describe_from_data(folder: Path, metadata: RunMetadata) -> tuple[Model, dic
     if personal := metadata.scenario.get("personal"):
         scenario = replace(scenario, personal=load_section("personal", personal, scenario.folder))
     scenario = replace(scenario, model=scenario.model.resolve_files(scenario.folder))
-    data = convert_data_for_model(scenario, scenario.load_data())
+    data = convert_data_for_model(scenario, scenario.read_data()[0])
     scenario = fit_model(scenario, data)
     choice = None if isinstance(data, QuadraticData) else TaskChoice(scenario, data)
     return scenario.model, recover_reading(metadata.stored, build_record(scenario, data, choice))

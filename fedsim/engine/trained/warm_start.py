@@ -13,7 +13,6 @@ import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.config.serialization import matches_stored_config
 from fedsim.core.wording import join_names_for_message
 from fedsim.data import Partitioned, get_catalog
@@ -40,7 +39,8 @@ from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.metadata import METADATA_ERRORS, SOURCES_KEY, RunMetadata
 from fedsim.run_folder.migrations.readings import recover_reading
 from fedsim.run_folder.plugin_files import is_unchanged
-from fedsim.scenario import Scenario, add_source_locations, from_dict, to_mapping
+from fedsim.scenario import Scenario, add_source_locations, to_mapping
+from fedsim.scenario.loading import from_stored_dict
 from fedsim.task import losses
 
 _TEST_KEYS = (
@@ -255,10 +255,10 @@ def _load_data_again(source: RunMetadata) -> tuple[Scenario, ClientData] | None:
     loss = (settings.get("task") or {}).get("loss")
     if loss and loss["kind"] in losses.get_catalog():
         kept["task"] = {"loss": loss}
-    with suppress(ScenarioError), loading_saved_scenario():
+    with suppress(ScenarioError):
         if all(map(is_unchanged, files)):
-            scenario = from_dict(kept | {"model": "linear"}, folder=settings["folder"])
-            return scenario, scenario.load_data()
+            scenario = from_stored_dict(kept | {"model": "linear"}, settings["folder"])
+            return scenario, scenario.read_data()[0]
     return None
 
 

@@ -48,13 +48,8 @@ class Adam(UpdateTransform):
     initial: Annotated[float, Ge(0)] = 0.0
     """The initial value of every entry of the second moment."""
 
-    def init(self, params: Parameters | int) -> Moments:
-        """Return FedAdam's initial state: the first moment is zero, and the second is set to the option `initial`.
-
-        `params` is the model's parameter vector, or its length.
-        """
-        size = len(params) if isinstance(params, np.ndarray) else params
-        return Moments(np.zeros(size), np.full(size, self.initial))
+    def init(self, params: Parameters) -> Moments:
+        return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
         """Take one FedAdam step on the aggregated update, and return the new state and the rescaled update.

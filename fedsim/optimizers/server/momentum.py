@@ -39,10 +39,8 @@ class Momentum(UpdateTransform):
     nesterov: bool = False
     """Use Nesterov's momentum instead of the heavy ball."""
 
-    def init(self, params: Parameters | int) -> Moments:
-        """Return FedAvgM's initial state, a momentum buffer of zeros, given the parameter vector or its length."""
-        size = len(params) if isinstance(params, np.ndarray) else params
-        return Moments(np.zeros(size), np.zeros(0))
+    def init(self, params: Parameters) -> Moments:
+        return Moments(np.zeros(len(params)), np.zeros(0))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
         first = self.momentum * state.first + update

@@ -167,6 +167,8 @@ class Trace(Participation):
 
         raise_first_problem("participation", Trace.find_problems(self))
         log = open_log(self, world.folder, None if self.assign == "random" else world)
+        if log.ambiguities and not world.is_stored:
+            raise ScenarioError(f"{log.path}: {'; '.join(log.ambiguities)}")
         begin_s, end_s = _choose_stretch(self, log)
         _question_time_unit(self, log)
         sessions = log.sessions

@@ -11,7 +11,6 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputFile, hash_input_file
-from fedsim.core.config.saved_scenarios import refuse_new_run
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.traces.doubts import describe_silence
 from fedsim.participation.traces.durations import DurationUnit
@@ -54,14 +53,14 @@ class DeviceLog:
     duration_units: tuple[DurationUnit, ...] = ()
     align: Alignment | None = None
     without_state: tuple[int, ...] = ()
+    ambiguities: tuple[str, ...] = ()
+    """The guesses of the reader that a key must decide."""
 
 
 def read_log(path: Path, format: LogFormat) -> DeviceLog:
     """Read a log, unless this process has read the same content. Raise ScenarioError with the invalid rows."""
     content = "".join(str(file) + hash_file(file) for file in list_log_files(path))
-    log, doubts, ambiguities = _read_log(path.absolute(), format, content)
-    if ambiguities:
-        refuse_new_run(f"{log.path}: {'; '.join(ambiguities)}")
+    log, doubts = _read_log(path.absolute(), format, content)
     for doubt in doubts:
         warn_about_reading(log.path, doubt)
     return log
@@ -76,8 +75,8 @@ def hash_file(path: Path) -> str:
 
 
 @lru_cache(maxsize=16)
-def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, list[str], list[str]]:
-    """Return the log, its warnings, and the guesses that a key must decide."""
+def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, list[str]]:
+    """Return the log and its warnings."""
     rows = read_rows(path, format)
     devices = rows.devices
     start = rows.start
@@ -130,8 +129,9 @@ def _read_log(path: Path, format: LogFormat, content: str) -> tuple[DeviceLog, l
         duration_units=rows.duration_units,
         align=format.align,
         without_state=rows.without_state,
+        ambiguities=tuple(rows.ambiguities),
     )
-    return log, rows.doubts, rows.ambiguities
+    return log, rows.doubts
 
 
 def _close_sessions(rows: LogRows, end: Vector, last_s: float) -> Iterator[str]:

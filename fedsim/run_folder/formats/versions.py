@@ -1,9 +1,8 @@
-"""The version of a run's folder, which covers all its files, and the version of its results."""
+"""How scenario.yaml states the format of its folder, and the version of a run's results."""
 
-from fedsim.core.file_formats import KEY, VersionedFormat
+from fedsim.core.file_formats import KEY
+from fedsim.core.releases import RUN_FORMAT
 
-# The steps between the formats need the whole folder, so they are in `fedsim.run_folder.migrations`.
-RUN_FORMAT = VersionedFormat("run folder", (dict,) * 12)
 FORMAT_LINE = f"# {KEY}: {RUN_FORMAT.version}\n"
 """The line in the header of scenario.yaml that gives its format."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from fedsim.core import LocalTrainingConfig
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.local_training import LENGTH_OPTIONS
 from fedsim.participation.devices import Devices
 from fedsim.scenario.checks.triggers import ProblemIterator, register_check
@@ -27,6 +26,6 @@ def check_work_of_flower_app(client: LocalTrainingConfig, devices: Devices | Non
                     ("client", key),
                     "does not apply to a Flower app, which has its own options; set them in client.run_config",
                 )
-    elif client.local_steps is None and client.local_epochs is None and not is_loading_saved_scenario():
+    elif client.local_steps is None and client.local_epochs is None:
         advice = "state them as client.local_steps, or as client.local_epochs and client.batch_size"
         yield ("devices",), f"the simulated time needs the steps of the Flower app, which fedsim cannot see; {advice}"

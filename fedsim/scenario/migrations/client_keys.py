@@ -6,14 +6,14 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ScenarioError
 from fedsim.core.secret_options import MASK, TOP, OptionPlace, fill_secret, name_variable, read_secret
-from fedsim.scenario import find_parent_container
+from fedsim.scenario.hashing import find_parent_container
 from fedsim.scenario.migrations.stored_run import StoredRun
-from fedsim.scenario.raw_scenario import read_scenario
-from fedsim.scenario.yaml_tree import yaml_node_to_python_value
+from fedsim.scenario.plain_files import parse_with_bases
+from fedsim.scenario.yaml_reader import parse_yaml_text
 from fedsim.system.kept_passwords import read_kept_addresses
 
 _NAME = re.compile(r"client[\W_]*keys?$", re.IGNORECASE)
@@ -43,9 +43,9 @@ def _find_masks(value: Any, path: tuple[str, ...], place: OptionPlace) -> Iterat
 
 
 def _read_from_file(stored: StoredRun, path: tuple[str, ...]) -> Any:
-    with suppress(ScenarioError, LookupError, TypeError):
-        tree = read_scenario(stored.record["scenario_file"], ()).tree
-        written = yaml_node_to_python_value(tree) if tree else {}
-        section, name = find_parent_container(written, path)
-        return section[name]
+    file = Path(stored.record.get("scenario_file") or "")
+    for written in parse_with_bases(file, lambda content: parse_yaml_text(content.decode()), set()):
+        with suppress(LookupError, TypeError, ValueError):
+            section, name = find_parent_container(written, path)
+            return section[name]
     return MASK

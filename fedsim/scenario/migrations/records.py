@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.file_formats import KEY
-from fedsim.core.releases import FORMATS, RELEASES
-from fedsim.core.run_files import CHECKPOINT_FOLDER, MANIFEST_FILE, METADATA_FILE, SCENARIO_FILE, SUMMARY_FILE
-from fedsim.run_folder.state import read_json
+from fedsim.core.releases import RELEASES
+from fedsim.core.run_files import CHECKPOINT_FOLDER, MANIFEST_FILE, SCENARIO_FILE, SUMMARY_FILE
+from fedsim.system.files import read_json
 
 
 def add_identity(record: dict[str, Any], folder: Path) -> None:
@@ -40,9 +40,3 @@ def add_results_version(record: dict[str, Any], folder: Path) -> None:
     first = "0.1" if record["inputs"] is None else RELEASES[record["first_format"]]
     release = first if record[KEY] == record["first_format"] else f"{first} to {RELEASES[record[KEY]]}"
     record["trained_by"] = [{"release": release, "first_round": 1}]
-
-
-def predates_deletion_log(folder: Path) -> bool:
-    """Return whether a run may be of release 0.8 or earlier, whose databases recorded no deletions."""
-    number = read_json(folder / METADATA_FILE).get(KEY)
-    return not isinstance(number, int) or number < FORMATS["0.9"]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from fedsim.core.config.key_history import KEY_HISTORY
-from fedsim.run_folder.formats.summary import read_summary
+from fedsim.core.run_files import SUMMARY_FILE
 from fedsim.scenario.migrations.stored_run import StoredRun
+from fedsim.system.files import read_json
 
 _ONE_SIDED = {"f1", "f1_binary", "recall", "precision", "average_precision"}
 
@@ -44,7 +45,7 @@ def keep_former_task(scenario: dict[str, Any], stored: StoredRun) -> None:
     """Whole numbers were classes, the alphabet chose the positive one, padding counted, and accuracy ranked."""
     task = scenario.get("task") or {}
     record = stored.read_preprocessing()
-    summary = read_summary(stored.folder)
+    summary = read_json(stored.folder / SUMMARY_FILE)
     former = {
         "loss": _find_loss(scenario, record, "test_accuracy" in summary.get("final", {})),
         "positive": _find_positive(task, record),

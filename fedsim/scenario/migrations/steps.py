@@ -14,9 +14,8 @@ from typing import Any
 
 from fedsim.core.errors import ScenarioError
 from fedsim.core.file_formats import KEY
-from fedsim.core.releases import RELEASES
+from fedsim.core.releases import RELEASES, RUN_FORMAT
 from fedsim.core.run_files import METADATA_FILE, SCENARIO_FILE
-from fedsim.run_folder.formats.versions import RUN_FORMAT
 from fedsim.scenario.migrations import (
     client_files,
     client_keys,

@@ -12,8 +12,9 @@ from typing import Any
 from fedsim.core.config.input_files import resolve_path
 from fedsim.core.releases import FORMATS
 from fedsim.core.run_files import INPUTS_FOLDER, PREPROCESSING_FILE, SCENARIO_FILE
-from fedsim.run_folder.state import read_json
-from fedsim.scenario import find_parent_container, parse_yaml_text
+from fedsim.scenario.hashing import find_parent_container
+from fedsim.scenario.yaml_reader import parse_yaml_text
+from fedsim.system.files import read_json
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,21 @@ class StoredRun:
             places = self._list_places(resolve_path(section[name], scenario["folder"]))
             return [*filter(Path.exists, places)][:1]
         return []
+
+    def list_scenario_files(self) -> Iterator[Path]:
+        """Yield the run's scenario.yaml, and then the files from which it may have begun."""
+        yield self.folder / SCENARIO_FILE
+        source = self.record.get("scenario_file")
+        if isinstance(source, str) and os.path.isfile(source):
+            yield Path(source)
+            return
+        # Release 0.10 and a study's workers record only the file's folder, which may have moved with the run.
+        before = Path(self.record["scenario"]["folder"])
+        run_before = self.record.get("folder")
+        moved = before if run_before is None else self.folder.absolute() / os.path.relpath(before, str(run_before))
+        for place in (before, Path(os.path.normpath(moved))):
+            files = [path for path in place.glob("*") if path.suffix in (".yaml", ".yml", ".json") and path.is_file()]
+            yield from sorted(files, key=os.path.getmtime, reverse=True)
 
     def _list_places(self, path: Path) -> Iterator[Path]:
         yield self.folder / INPUTS_FOLDER / os.path.abspath(path).lstrip("/")

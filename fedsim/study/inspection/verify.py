@@ -17,7 +17,6 @@ from fedsim.backends.host_checks import require_library
 from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import NewerFormatError
 from fedsim.core.releases import THIS_RELEASE
@@ -159,8 +158,8 @@ def _rerun_rounds_and_compare(
         out.mkdir()
         copy_rounds(folder, out, first.round)
         run_folder = RunFolder(out)
-        with loading_saved_scenario(), past.metadata.naming_its_release():
-            experiment = build_experiment(scenario, None, past.inputs, branch=past.branch)
+        with past.metadata.naming_its_release():
+            experiment = build_experiment(scenario, None, past.inputs, branch=past.branch, is_stored=True)
         warnings = check_frozen_weights(folder, past.frozen_weights, experiment, "start a new run with `fedsim run`")
         try:
             require_same_reading(past.metadata, experiment)

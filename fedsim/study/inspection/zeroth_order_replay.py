@@ -14,7 +14,6 @@ from pathlib import Path
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.contracts import Parameters
 from fedsim.core.run_files import SCALARS
 from fedsim.engine.experiment import Experiment, build_experiment
@@ -70,8 +69,7 @@ def replay(path: str | Path, rounds: int | None = None) -> ReproducibilityCheckR
         recorded = read_scalars_sent_by_clients(folder)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
-    with loading_saved_scenario():
-        experiment = replace(build_experiment(past.scenario, None, past.inputs), recorded_scalars=recorded)
+    experiment = replace(build_experiment(past.scenario, None, past.inputs, is_stored=True), recorded_scalars=recorded)
     replayed_digest = hash_params(_replay_rounds(experiment, last))
     differences = () if replayed_digest == digest else (f"params_sha256: was {digest}, is {replayed_digest}",)
     method = f"replayed from {len(recorded)} lines of {SCALARS}"

@@ -9,7 +9,6 @@ from fedsim.compression.float16 import Float16
 from fedsim.compression.log import Log
 from fedsim.compression.none import NoCompression
 from fedsim.core import LocalTrainingConfig, Strategy
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
 from fedsim.core.config.serialization import get_config_options
 from fedsim.participation import Participation
 from fedsim.participation.processes.full import Full
@@ -57,7 +56,7 @@ def check_graph_of_compressed_gossip(
     strategy: Strategy, uplink: Codec | None, participation: Participation
 ) -> ProblemIterator:
     """Ask for the graph if clients are absent, because one choice hardly learns and the other hardly saves traffic."""
-    if uplink is None or isinstance(participation, Full) or is_loading_saved_scenario():
+    if uplink is None or isinstance(participation, Full):
         return
     if fit_to_codec(strategy, uplink) is not strategy:
         choices = "`sampled` mixes the clients that are present, but resends the messages that they missed"
@@ -90,7 +89,7 @@ def check_compressed_gossip(strategy: Strategy, uplink: Codec | None) -> Problem
     # These codecs only round each entry. For the others, no one value learns at every rate of compression.
     is_close = isinstance(uplink, Float16 | Log) or uplink.is_lossless(HUGE_VECTOR_SIZE)
     is_chosen = strategy.consensus_lr != 1 or strategy.was_key_set_by_user("consensus_lr")
-    if not (is_close or is_chosen or is_loading_saved_scenario()):
+    if not (is_close or is_chosen):
         text = "is required with a lossy codec, under which gossip can diverge at 1"
         yield ("strategy", "consensus_lr"), f"{text}; try 0.2 for top-10 %, qsgd or sign, and 0.05 for top-1 %"
 
