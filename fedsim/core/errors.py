@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from fedsim.core.addresses import hide_known_secrets
@@ -88,6 +89,16 @@ def raise_first_problem(section: str, problems: Iterable[tuple[str, str]]) -> No
     if problem := next(iter(problems), None):
         key, message = problem
         raise ScenarioError(f"{section}.{key}: {message}")
+
+
+@contextmanager
+def naming_likely_cause(section: str, problems: Sequence[tuple[str, str]]) -> Iterator[None]:
+    """Replace a ScenarioError by the first (key, message) of a section's problems, from which it may only follow."""
+    try:
+        yield
+    except ScenarioError:
+        raise_first_problem(section, problems)
+        raise
 
 
 class InputsChangedError(ScenarioError):

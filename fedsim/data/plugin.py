@@ -18,7 +18,7 @@ import numpy as np
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.core.errors import raise_first_problem
+from fedsim.core.errors import naming_likely_cause, raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.example_reader import ExampleReader
 from fedsim.data.frames import FRAME_KEYS, find_frames, load_frames, open_frames
@@ -128,9 +128,13 @@ class CustomData(DatasetConfig, ABC):
         """Call the user's dataset function or class, and return the examples as it gives them."""
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
-        """Get the examples from the user's code and partition them."""
-        data, _ = read_custom_data(self, seed, folder)
-        return load_frames(data, seed, folder, None, None) if isinstance(data, FrameTable) else data
+        """Get the examples from the user's code and partition them. Raise ScenarioError if they are ambiguous."""
+        data, ambiguities = read_custom_data(self, seed, folder)
+        if isinstance(data, FrameTable):
+            data = load_frames(data, seed, folder, None, None)
+            ambiguities += data.ambiguities
+        raise_first_problem("data", ambiguities)
+        return data
 
 
 _WIDER_KEYS = ("label", "features", "normalise")
@@ -406,22 +410,23 @@ def _partition_examples(
     gap = get_builtin_data_option(config, "gap") or 0
     raise_first_problem("data", find_split_problems(split_by, gap, partition))
     test_mask = _pop_client_test_mask(config, source, arrays)
-    pooled = partition_arrays(
-        arrays,
-        source,
-        clients=config.clients,
-        partition=partition,
-        test_fraction=config.test_fraction,
-        split_seed=get_builtin_data_option(config, get_split_seed_key(config)),
-        # Measured statistics give the same result for any divisor, so bytes need none.
-        divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
-        seed=seed,
-        allow_token_ids=config.normalise is None and not is_series,
-        class_names=examples.class_names,
-        time_gap=gap if split_by == "time" else None,
-        is_series=is_series,
-        columns=examples.feature_names,
-    ).add_ambiguities(ambiguities)
+    with naming_likely_cause("data", ambiguities):
+        pooled = partition_arrays(
+            arrays,
+            source,
+            clients=config.clients,
+            partition=partition,
+            test_fraction=config.test_fraction,
+            split_seed=get_builtin_data_option(config, get_split_seed_key(config)),
+            # Measured statistics give the same result for any divisor, so bytes need none.
+            divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
+            seed=seed,
+            allow_token_ids=config.normalise is None and not is_series,
+            class_names=examples.class_names,
+            time_gap=gap if split_by == "time" else None,
+            is_series=is_series,
+            columns=examples.feature_names,
+        ).add_ambiguities(ambiguities)
     if test_mask is not None:
         return split_client_test_sets(pooled, ~test_mask[pooled.order])  # The mask is indexed by row of the pool.
     return hold_out_client_test_sets(pooled, config.test_per_client, seed)

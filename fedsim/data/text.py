@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.errors import raise_first_problem
+from fedsim.core.errors import naming_likely_cause, raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.token_windows import (
@@ -81,23 +81,20 @@ class Text(DatasetConfig):
         raise_first_problem("data", self.find_problems_in(folder))
         path = resolve_path(self.path, folder)
         parts, size = (self._read_token_ids if self.is_token_id_file else self._read_character_tokens)(path)
-        if self.clients not in (None, len(parts)):
-            raise ScenarioError(
-                f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
-                f"{len(parts)} parts; remove `clients`"
-            )
-        data = TokenWindowSplitter(
-            self.window, self.stride or self.window, self.test_fraction, self.targets
-        ).build_client_data(parts, size, str(path))
-        if (
-            self.client is not None
-            and len(parts) == 1
-            and not self.is_token_id_file
-            and self.client not in _read_text(path, self.encoding)
-        ):
+        ambiguities = list(self._find_missing_separator(path)) if len(parts) == 1 else []
+        splitter = TokenWindowSplitter(self.window, self.stride or self.window, self.test_fraction, self.targets)
+        with naming_likely_cause("data", ambiguities):
+            if self.clients not in (None, len(parts)):
+                raise ScenarioError(
+                    f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
+                    f"{len(parts)} parts; remove `clients`"
+                )
+            return splitter.build_client_data(parts, size, str(path)).add_ambiguities(ambiguities)
+
+    def _find_missing_separator(self, path: Path) -> Iterator[tuple[str, str]]:
+        if self.client and not self.is_token_id_file and self.client not in _read_text(path, self.encoding):
             problem = f"the separator {self.client!r} does not occur in {path}"
-            return data.add_ambiguities([("client", f"{problem}; write any line break in it as '\\n'")])
-        return data
+            yield "client", f"{problem}; write any line break in it as '\\n'"
 
     @property
     def is_token_id_file(self) -> bool:

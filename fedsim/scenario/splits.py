@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from fedsim.core import ClientData
 from fedsim.data.frames import load_frames
@@ -56,6 +56,10 @@ def _list_ambiguities(data: ClientData) -> Problems:
 
 def _load(scenario: DataSections, config: DataConfig | TableOptions) -> ClientData:
     seed = scenario.effective_data_seed
+    if isinstance(config, CustomData):
+        return _hold_out_validation_set(
+            scenario, cast("ClientData", read_custom_data(config, seed, scenario.folder)[0])
+        )
     if not isinstance(config, TableOptions):
         return _hold_out_validation_set(scenario, config.load(seed, scenario.folder))
     from fedsim.data.reading.table_loading import load_table

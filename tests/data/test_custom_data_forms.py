@@ -368,13 +368,23 @@ def test_a_tensor_dataset_subclass_is_read_item_by_item() -> None:
     [
         ({"X_test": X}, "X_test is not a known array; did you mean 'x_test'"),
         ({"clinet": Y}, "clinet is not a known array; did you mean 'client'"),
-        ({"x": np.ma.masked_less(X, 0)}, "x has masked"),
     ],
 )
-def test_unknown_and_masked_arrays_are_rejected(more: dict[str, Any], pattern: str) -> None:
-    found = {"x": X, "y": Y, **more}
+def test_unknown_arrays_are_rejected(more: dict[str, Any], pattern: str) -> None:
+    plain = {"x": X, "y": Y}
+    found = plain | more
+    tested = plain | {"client": np.arange(len(Y)) % 2, "test": [plain, found]}
+    for given in (found, [plain, found], (plain, [found]), tested):
+        scenario = from_dict({"name": "a", "rounds": 1, "model": "linear", "data": {"dataset": given, "clients": 2}})
+        with pytest.raises(ScenarioError, match=rf"data\.dataset: .*{pattern}"):
+            scenario.load_data()
+        assert scenario.read_data()[1]
+
+
+def test_masked_arrays_are_rejected() -> None:
+    found = {"x": np.ma.masked_less(X, 0), "y": Y}
     for given in (found, [found]):
-        with pytest.raises(InvalidPluginError, match=pattern):
+        with pytest.raises(InvalidPluginError, match="x has masked"):
             convert_custom_dataset_to_arrays(given, ColumnNames())
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError, TargetSpec
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.text import Text
 
 
@@ -72,8 +73,9 @@ def test_unusable_texts_are_rejected(tmp_path: Path, content: Any, options: dict
         np.save(path, content)
     else:
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
+    config = Text(**({"path": "t.txt", "window": 8} | options))
     with pytest.raises(ScenarioError, match=expected):
-        Text(**({"path": "t.txt", "window": 8} | options)).load(0, str(tmp_path))
+        raise_first_problem("data", config.load(0, str(tmp_path)).ambiguities)
 
 
 def test_options_that_exclude_each_other_are_reported() -> None:

@@ -5,6 +5,7 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError
+from fedsim.core.errors import raise_first_problem
 from fedsim.data.reading.table_parsing import parse_table
 from fedsim.data.table import Table
 
@@ -18,7 +19,9 @@ CLOCKS = ["%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%H%M%S", "%H.%M", "%H
 def read(columns, **keys):
     log = pd.DataFrame(columns)
     log.assign(load=log.index + 0.5).to_csv("log.csv", index=False)
-    return parse_table(Table(**KEYS, time=tuple(columns), **keys), ".")
+    table = parse_table(Table(**KEYS, time=tuple(columns), **keys), ".")
+    raise_first_problem("data", table.ambiguities)
+    return table
 
 
 def is_in_order(table):

@@ -111,7 +111,7 @@ def explain_withheld_epsilon(scenario: Any) -> str | None:
     if invalid := next(find_invalid_parts(vars(scenario), "central"), None):
         path, reason = invalid
         return f"of {'.'.join(path)}: {reason}"
-    # An earlier release accepted such a run, so it can be resumed.
+    # A stored scenario is not checked again, so the bound must not rest on those checks.
     settings = scenario.strategy, scenario.effective_participation, scenario.client, scenario.model
     return next((f"it {text}" for text in find_unmet_privacy_assumptions(*settings)), None)
 
