@@ -1,8 +1,5 @@
 """Which release wrote which format of the run folder."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from fedsim.core.file_formats import VersionedFormat
 
 # The steps between the formats need the whole folder, so they are in `fedsim.scenario.migrations`.
@@ -25,9 +22,3 @@ RELEASES = {
 """The last release that wrote each format. A run's recorded version is no guide: 0.3 says 0.2.0."""
 FORMATS = {release: number for number, release in RELEASES.items()}
 THIS_RELEASE = RELEASES[max(RELEASES)]
-
-
-def find_continuing_release(record: Mapping[str, Any]) -> str:
-    """Return the latest release that reads a run's data as the run did, given its .run.json."""
-    # Release 0.12 continued every earlier run by that run's own rules.
-    return RELEASES[max(record["first_format"], FORMATS["0.12"])]

@@ -37,6 +37,7 @@ from fedsim.core.file_formats import KEY, VersionedFormat
 from fedsim.core.run_files import CHECKPOINT_FOLDER, DEPLOYMENT_FILE, INITIAL_MODEL_FILE, PARAMS_FILE, REPLAY_FILE
 from fedsim.core.state_serialization import Arrays, pack_state, restore_state
 from fedsim.flower.flat_model import FlatModel
+from fedsim.flower.migrations import CURRENT_INTEGERS, migrate_model
 from fedsim.flower.roster import Roster
 from fedsim.flower.sampling import Sampler
 from fedsim.graphs.listed_edges import ListedEdges
@@ -62,8 +63,6 @@ KEPT = "#kept."
 AVERAGE = "#average"
 AVAILABLE = "#available"
 SIZES = "#sizes"
-CURRENT_INTEGERS = "#current_integers"
-"""Missing in a state of release 0.6, which may have kept the initial integers."""
 
 
 @dataclass(frozen=True)
@@ -214,11 +213,8 @@ class Deployment:
         with _reading(self._state_file):
             arrays = rename_fields(_read_arrays(self._state_file))
             state = restore_state(initial, arrays, [plugin.module for plugin in find_plugins(self.scenario).values()])
-            # Release 0.5 saved every model in float32, and kept nothing beside the vector.
-            state = replace(state, params=state.params.astype(self._model.dtype, copy=False))
             self._model.kept = {key.removeprefix(KEPT): arrays[key] for key in arrays if key.startswith(KEPT)}
-            if CURRENT_INTEGERS not in arrays:
-                self._model.recover_integers(state.params)
+            state = replace(state, params=migrate_model(self._model, state.params, arrays))
             if self.average is not None:
                 self.average[:] = arrays[AVERAGE]
             self._restore_clients(arrays, roster, sampler)

@@ -46,12 +46,12 @@ class FlatModel:
         self.dtype: np.dtype[Any] = np.dtype("f8" if np.dtype("f8") in self.dtypes.values() else "f4")
         self.kept: dict[str, Values] = {}
         self._headers = {name: _build_npy_header(values) for name, values in arrays.items()}
-        self._slices = {}
+        self.slices = {}
         start = 0
         for name, shape in self.shapes.items():
-            self._slices[name] = slice(start, start + prod(shape))
+            self.slices[name] = slice(start, start + prod(shape))
             start += prod(shape)
-        self.integer_columns = [part for name, part in self._slices.items() if self.dtypes[name].kind != "f"]
+        self.integer_columns = [part for name, part in self.slices.items() if self.dtypes[name].kind != "f"]
 
     def adopt(self, record: ArrayRecord, params: Parameters | None = None) -> Parameters:
         """Make `record` the current model in place of `params`, and return its vector."""
@@ -59,18 +59,20 @@ class FlatModel:
             raise ScenarioError("arrays: have other names than in round 1; a rule's state fits only one model")
         parts = []
         kept = {}
-        for name, part in self._slices.items():
+        for name, part in self.slices.items():
             try:
                 values = self._read_array(record, name)
             except InvalidReplyError as error:
                 raise ScenarioError(f"arrays: {error}; a rule's state fits only one model") from error
             dtype = self.dtypes[name]
             if dtype.kind != "f":
-                kept[name] = _cast(values, dtype)
+                kept[name] = cast_values(values, dtype)
             elif not (is_finite := np.isfinite(values)).all():
                 kept[name] = values
                 values = np.where(is_finite, values, 0)
-            elif params is not None and dtype != self.dtype and np.array_equal(values, _cast(params[part], dtype)):
+            elif (
+                params is not None and dtype != self.dtype and np.array_equal(values, cast_values(params[part], dtype))
+            ):
                 # The vector is more precise than this array, so that small updates add up.
                 values = params[part]
             parts.append(values)
@@ -82,7 +84,7 @@ class FlatModel:
         arrays = {}
         for name, dtype in self.dtypes.items():
             kept = self.kept.get(name)
-            values = kept if kept is not None and dtype.kind != "f" else _cast(params[self._slices[name]], dtype)
+            values = kept if kept is not None and dtype.kind != "f" else cast_values(params[self.slices[name]], dtype)
             if kept is not None and dtype.kind == "f":
                 values = np.where(np.isfinite(kept), values, kept).astype(dtype)
             arrays[name] = values.reshape(self.shapes[name])
@@ -107,10 +109,10 @@ class FlatModel:
         buffers = np.empty_like(params[size:])
         integers = {}
         with np.errstate(all="ignore"):
-            for name, part in self._slices.items():
+            for name, part in self.slices.items():
                 values = self._read_array(records[0], name)
                 if self.dtypes[name].kind != "f":
-                    integers[name] = _cast(values, self.dtypes[name])
+                    integers[name] = cast_values(values, self.dtypes[name])
                 elif name in self.kept:
                     values = self._zero_constants(name, values)
                 if part.start < size:
@@ -135,14 +137,6 @@ class FlatModel:
             # As in a simulation, a mean that is a half in float32 counts as a half.
             mean = np.where(mean < 2**22, mean.astype(np.float32), mean).clip(0, 2.0**64 - 2048)
             self.kept[name] = (origin + np.rint(mean).astype(np.uint64)).astype(rows.dtype)
-
-    def recover_integers(self, params: Parameters) -> None:
-        """Replace the kept integers that differ from their mean in `params` by more than rounding."""
-        for name, kept in self.kept.items():
-            if self.dtypes[name].kind != "f":
-                mean = params[self._slices[name]]
-                is_stale = ~np.isclose(kept, mean, rtol=2**-22, atol=0.5)
-                kept[is_stale] = _cast(mean[is_stale], kept.dtype)
 
     def _zero_constants(self, name: str, values: Values) -> Values:
         sent = self.kept[name]
@@ -173,7 +167,8 @@ class FlatModel:
         return values.reshape(-1)
 
 
-def _cast(values: Values, dtype: np.dtype[Any]) -> Values:
+def cast_values(values: Values, dtype: np.dtype[Any]) -> Values:
+    """Convert values to the nearest ones of a type."""
     if values.dtype == dtype:
         return values
     if dtype.kind == "f":

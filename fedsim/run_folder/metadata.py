@@ -17,7 +17,7 @@ from fedsim.core.addresses import find_in_environment, hide_address_password, re
 from fedsim.core.config.input_files import HashedInputFile, describe_input_changes
 from fedsim.core.errors import InputsChangedError, ScenarioError
 from fedsim.core.file_formats import KEY
-from fedsim.core.releases import RUN_FORMAT, THIS_RELEASE, find_continuing_release
+from fedsim.core.releases import RUN_FORMAT, THIS_RELEASE
 from fedsim.core.run_files import (
     METADATA_FILE,
     SCENARIO_FILE,
@@ -254,7 +254,7 @@ class RunMetadata:
         except ScenarioError as error:
             if type(error) is not ScenarioError or not self.began_in_earlier_release:
                 raise
-            release = find_continuing_release(self.stored.record)
+            release = self.stored.find_continuing_release()
             remedy = f"if the run's files are as they were, continue it with fedsim {release}"
             raise ScenarioError(f"{error}\n{self.stored.folder}: an earlier release began it; {remedy}") from error
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.core.releases import THIS_RELEASE, find_continuing_release
+from fedsim.core.releases import THIS_RELEASE
 from fedsim.engine.branch.point import join_cohorts
 from fedsim.engine.checkpoint.storage import VerifiedCheckpoint
 from fedsim.engine.experiment import Experiment
@@ -75,7 +75,7 @@ def refuse_to_continue(metadata: RunMetadata, reason: str) -> ScenarioError:
     folder = metadata.stored.folder
     return ScenarioError(
         f"{folder}: fedsim {THIS_RELEASE} {reason}, so nothing was changed; continue the run with fedsim "
-        f"{find_continuing_release(metadata.stored.record)}, or {advise_warm_start(folder)}"
+        f"{metadata.stored.find_continuing_release()}, or {advise_warm_start(folder)}"
     )
 
 

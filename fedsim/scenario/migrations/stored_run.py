@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.releases import FORMATS
+from fedsim.core.releases import FORMATS, RELEASES
 from fedsim.core.run_files import INPUTS_FOLDER, PREPROCESSING_FILE, SCENARIO_FILE
 from fedsim.scenario.hashing import find_parent_container
 from fedsim.scenario.yaml_reader import parse_yaml_text
@@ -27,6 +27,11 @@ class StoredRun:
     def began_before(self, release: str) -> bool:
         """Return whether a release earlier than this one, such as "0.4", trained the run's first round."""
         return bool(self.record["first_format"] < FORMATS[release])
+
+    def find_continuing_release(self) -> str:
+        """Return the latest release that reads the run's data as the run did."""
+        # Release 0.12 continued every earlier run by that run's own rules.
+        return RELEASES[max(self.record["first_format"], FORMATS["0.12"])]
 
     def read_preprocessing(self) -> dict[str, Any]:
         """Return the content of preprocessing.json, or {}. Releases before 0.9 wrote less there, or nothing."""
