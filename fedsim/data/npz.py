@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 from zipfile import is_zipfile
@@ -13,7 +13,6 @@ from annotated_types import Ge, Gt, Lt, MaxLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.errors import raise_first_problem
 from fedsim.data.config import DatasetConfig, SplitSeed
 from fedsim.data.partitioned import Partitioned, hold_out_client_test_sets
@@ -28,12 +27,13 @@ from fedsim.data.reading.arrays import (
     convert_to_channels_first,
     describe_nonfinite_value,
     detect_channels_last,
+    find_mixed_types,
     find_unscaled_pixel_problems,
     partition_arrays,
 )
 from fedsim.data.reading.content_order import ExampleOrder, order_examples
-from fedsim.data.reading.likely_codes import reject_codes_in_arrays
-from fedsim.data.reading.normalization import Normalization, normalize_data, reject_blurred_channels
+from fedsim.data.reading.likely_codes import find_codes_in_arrays
+from fedsim.data.reading.normalization import Normalization, find_blurred_channels, normalize_data
 from fedsim.data.reading.npz_headers import FILE_READ_ERRORS, read_array_headers
 from fedsim.data.reading.npz_values import find_first_nonfinite, looks_like_pixels
 from fedsim.data.reading.targets import describe_invalid_target, drop_masked_labels
@@ -60,31 +60,31 @@ class Npz(DatasetConfig):
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction of the examples that is held out as the test set if the file has no `x_test`. The split is
     stratified by label, or by client for the natural partition."""
-    test_split_seed: SplitSeed = field(default=None, metadata=ADDED_LATER)
+    test_split_seed: SplitSeed = None
     """The seed that draws `test_fraction`, instead of the run's. A tuned study sets it, to keep one test set."""
     divide_by: Annotated[float, Gt(0)] | None = None
     """Divide the features by this number, e.g. 255 for images. uint8 features need it; 1 leaves them unchanged."""
-    normalise: Normalization = field(default=None, metadata=ADDED_LATER)
+    normalise: Normalization = None
     """How to standardize each input channel. Give `{mean: [...], std: [...]}`, or write `channel` to compute both from
     the training set. The default leaves the inputs unchanged."""
-    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=ADDED_LATER)
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The fraction of each client's examples that is held out as its local test set, for `evaluate.clients`."""
-    order: ExampleOrder = field(default="file", metadata=ADDED_LATER)
+    order: ExampleOrder = "file"
     """`content` sorts the training and the test examples, so that copies in any order give the same results."""
 
-    layout: ArrayLayout | None = field(default=None, metadata=ADDED_LATER)
+    layout: ArrayLayout | None = None
     """The order of the axes. Images are `channels_first`, or `channels_last`, which moves the channels to the front.
     `series` is (examples, time, sensors), and `series_channels_first` is (examples, sensors, time). A series reaches
     the model as it is, and `normalise` scales each sensor."""
-    split_by: SplitBy = field(default=None, metadata=ADDED_LATER)
+    split_by: SplitBy = None
     """`time` takes the test set, `validation` and `test_per_client` from the end of each client's examples, which must
     be stored in order. It is the default if the examples are overlapping windows, and `random` is otherwise.
     To detect overlap, fedsim looks for equal values in the first examples. It misses windows that were scaled or
     transformed one by one, and overlaps of less than a fifth of a window."""
-    gap: Annotated[int, Ge(0)] | None = field(default=None, metadata=ADDED_LATER)
+    gap: Annotated[int, Ge(0)] | None = None
     """With `split_by: time`, the number of examples that are left out before each held-out part. By default, it is the
     length of their overlap, or 0."""
-    missing_values: Annotated[tuple[float, ...], MaxLen(0)] | None = field(default=None, metadata=ADDED_LATER)
+    missing_values: Annotated[tuple[float, ...], MaxLen(0)] | None = None
     """`[]` says that a number such as -9999, which recurs far outside all others of its column, is a reading."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -101,8 +101,9 @@ class Npz(DatasetConfig):
 
     def find_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield a (scenario key, error message) pair if the file is missing or damaged, and for each invalid array."""
-        problems = list(self._check_headers(folder))
-        yield from problems or _find_nonfinite_arrays(resolve_path(self.path, folder))
+        path = resolve_path(self.path, folder)
+        problems = list(self._check_headers(folder)) or list(find_mixed_types(read_array_headers(path), str(path)))
+        yield from problems or _find_nonfinite_arrays(path)
 
     def _check_headers(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (scenario key, error message) pairs for wrong names, shapes and dtypes, without loading the arrays."""
@@ -204,9 +205,9 @@ class Npz(DatasetConfig):
             is_series=self.layout in SERIES_LAYOUTS,
         )
         if self.missing_values is None:
-            reject_codes_in_arrays(examples)
+            partitioned = partitioned.add_ambiguities(find_codes_in_arrays(examples))
         if self.normalise is not None:
-            reject_blurred_channels(examples["x"], self.layout)
+            partitioned = partitioned.add_ambiguities(find_blurred_channels(examples["x"], self.layout))
         return normalize_data(
             hold_out_client_test_sets(partitioned, self.test_per_client, seed), self.normalise, self.layout
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -13,9 +13,7 @@ from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.input_files import InputPath, resolve_path
-from fedsim.core.config.saved_scenarios import is_loading_saved_scenario
-from fedsim.core.config.serialization import ADDED_LATER
-from fedsim.core.errors import raise_first_problem
+from fedsim.core.errors import naming_likely_cause, raise_first_problem
 from fedsim.data.config import DatasetConfig
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.token_windows import (
@@ -53,13 +51,13 @@ class Text(DatasetConfig):
     text."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The fraction at the end of each client's text that is held out as the test set. No window crosses the split."""
-    targets: TokenTargets = field(default="all", metadata=ADDED_LATER)
+    targets: TokenTargets = "all"
     """`all` predicts the next token at every position. `last` predicts only the token after the window, as in LEAF,
     which also has `stride: 1`."""
-    alphabet: Alphabet = field(default=None, metadata=ADDED_LATER)
+    alphabet: Alphabet = None
     """`leaf` numbers the characters by LEAF's alphabet of 80, and reads any other character as a space. The default
     numbers those that occur."""
-    encoding: str | None = field(default=None, metadata=ADDED_LATER)
+    encoding: str | None = None
     """The text encoding of `path`, such as cp1252 or utf-16, if it is not UTF-8."""
 
     def find_problems(self) -> Iterator[tuple[str, str]]:
@@ -83,14 +81,20 @@ class Text(DatasetConfig):
         raise_first_problem("data", self.find_problems_in(folder))
         path = resolve_path(self.path, folder)
         parts, size = (self._read_token_ids if self.is_token_id_file else self._read_character_tokens)(path)
-        if self.clients not in (None, len(parts)):
-            raise ScenarioError(
-                f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
-                f"{len(parts)} parts; remove `clients`"
-            )
-        return TokenWindowSplitter(
-            self.window, self.stride or self.window, self.test_fraction, self.targets
-        ).build_client_data(parts, size, str(path))
+        ambiguities = list(self._find_missing_separator(path)) if len(parts) == 1 else []
+        splitter = TokenWindowSplitter(self.window, self.stride or self.window, self.test_fraction, self.targets)
+        with naming_likely_cause("data", ambiguities):
+            if self.clients not in (None, len(parts)):
+                raise ScenarioError(
+                    f"data.clients: {self.clients} given, but the separator {self.client!r} splits {path} into "
+                    f"{len(parts)} parts; remove `clients`"
+                )
+            return splitter.build_client_data(parts, size, str(path)).add_ambiguities(ambiguities)
+
+    def _find_missing_separator(self, path: Path) -> Iterator[tuple[str, str]]:
+        if self.client and not self.is_token_id_file and self.client not in _read_text(path, self.encoding):
+            problem = f"the separator {self.client!r} does not occur in {path}"
+            yield "client", f"{problem}; write any line break in it as '\\n'"
 
     @property
     def is_token_id_file(self) -> bool:
@@ -100,11 +104,6 @@ class Text(DatasetConfig):
     def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
         """Read a text file, and return each client's characters as token ids, and the vocabulary size."""
         text = _read_text(path, self.encoding)
-        if self.client is not None and self.client not in text and not is_loading_saved_scenario():
-            raise ScenarioError(
-                f"data.client: the separator {self.client!r} does not occur in {path}; write any line break in it "
-                "as '\\n'"
-            )
         # The line breaks around a separator are not part of the text.
         texts = [part.strip("\n") for part in text.split(self.client)] if self.client else [text]
         texts = [part for part in texts if part]

@@ -16,13 +16,12 @@ FedAdam}`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.config.serialization import ADDED_LATER
 from fedsim.core.server_optimizer import Moments, Parameters, ServerStepInfo, UpdateTransform, Vector
 
 
@@ -46,16 +45,11 @@ class Adam(UpdateTransform):
     """The decay rate of the moving average of squared updates."""
     tau: Annotated[float, Gt(0)] = 1e-3
     """Added to the square root of the second moment. A smaller value makes the optimizer more adaptive."""
-    initial: Annotated[float, Ge(0)] = field(default=0.0, metadata=ADDED_LATER)
+    initial: Annotated[float, Ge(0)] = 0.0
     """The initial value of every entry of the second moment."""
 
-    def init(self, params: Parameters | int) -> Moments:
-        """Return FedAdam's initial state: the first moment is zero, and the second is set to the option `initial`.
-
-        `params` is the model's parameter vector, or its length.
-        """
-        size = len(params) if isinstance(params, np.ndarray) else params
-        return Moments(np.zeros(size), np.full(size, self.initial))
+    def init(self, params: Parameters) -> Moments:
+        return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: ServerStepInfo | None = None) -> tuple[Moments, Vector]:
         """Take one FedAdam step on the aggregated update, and return the new state and the rescaled update.

@@ -17,9 +17,9 @@ from fedsim.backends.host_checks import require_library
 from fedsim.clients import mkl
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.input_files import resolve_path
-from fedsim.core.config.saved_scenarios import loading_saved_scenario
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.file_formats import NewerFormatError
+from fedsim.core.releases import THIS_RELEASE
 from fedsim.core.run_files import (
     CHECKPOINT_FOLDER,
     CLIENT_MODELS_FILE,
@@ -42,7 +42,6 @@ from fedsim.run_folder.formats.models import NPZ_ERRORS, diff_params, has_client
 from fedsim.run_folder.formats.rounds import count_complete_rounds, read_cells
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.run_folder.migrations.checkpoints import list_incomparable_arrays, list_incomparable_metrics
-from fedsim.run_folder.migrations.releases import THIS_RELEASE
 from fedsim.run_folder.mkl_branches import MklBranches, get_driver_branch
 from fedsim.run_folder.previous_run import read_previous_run, require_passwords
 from fedsim.run_folder.state import read_run_id, require_scenario
@@ -159,8 +158,8 @@ def _rerun_rounds_and_compare(
         out.mkdir()
         copy_rounds(folder, out, first.round)
         run_folder = RunFolder(out)
-        with loading_saved_scenario(), past.metadata.naming_its_release():
-            experiment = build_experiment(scenario, None, past.inputs, branch=past.branch)
+        with past.metadata.naming_its_release():
+            experiment = build_experiment(scenario, None, past.inputs, branch=past.branch, is_stored=True)
         warnings = check_frozen_weights(folder, past.frozen_weights, experiment, "start a new run with `fedsim run`")
         try:
             require_same_reading(past.metadata, experiment)

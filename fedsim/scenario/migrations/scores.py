@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.run_folder.formats.summary import read_summary
-from fedsim.run_folder.migrations.stored_run import StoredRun
+from fedsim.core.config.key_history import KEY_HISTORY
+from fedsim.core.run_files import SUMMARY_FILE
+from fedsim.scenario.migrations.stored_run import StoredRun
+from fedsim.system.files import read_json
 
 _ONE_SIDED = {"f1", "f1_binary", "recall", "precision", "average_precision"}
 
@@ -30,7 +32,7 @@ def keep_former_readings(scenario: dict[str, Any], stored: StoredRun) -> None:
 def keep_scaled_categories(scenario: dict[str, Any], stored: StoredRun) -> None:
     """One-hot columns were standardized like numbers."""
     if scenario["data"]["dataset"] == "table":
-        scenario["data"]["scale_categories"] = True
+        scenario["data"]["scale_categories"] = KEY_HISTORY["TableOptions"]["scale_categories"]
 
 
 def keep_scaled_scores(scenario: dict[str, Any], stored: StoredRun) -> None:
@@ -43,7 +45,7 @@ def keep_former_task(scenario: dict[str, Any], stored: StoredRun) -> None:
     """Whole numbers were classes, the alphabet chose the positive one, padding counted, and accuracy ranked."""
     task = scenario.get("task") or {}
     record = stored.read_preprocessing()
-    summary = read_summary(stored.folder)
+    summary = read_json(stored.folder / SUMMARY_FILE)
     former = {
         "loss": _find_loss(scenario, record, "test_accuracy" in summary.get("final", {})),
         "positive": _find_positive(task, record),
