@@ -11,6 +11,7 @@ and `running_var`, and the arrays in `buffers`.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -39,9 +40,12 @@ from fedsim.participation.cohort_resampling import is_independent_bernoulli
 from fedsim.participation.selector import reject_adaptive_selector
 from fedsim.plugins.typo_suggestions import did_you_mean
 from fedsim.scenario import Scenario, from_dict, override, scenario_hash
+from fedsim.scenario.auto import choose_window, describe_choice, get_supplied_keys
 from fedsim.scenario.checks.pace import reject_ready_pace
 from fedsim.scenario.deployable import UNBOUNDED_NOISE, explain_undeployable
 from fedsim.strategies.gossip import Gossip
+
+log = logging.getLogger("fedsim")
 
 
 def strategy(
@@ -104,7 +108,8 @@ def strategy(
     round_s : start a round every this many seconds, or as soon as the one before has ended if that takes longer.
     client : the keys `lr`, `lr_decay`, `schedule` and `train_config` of a scenario's `client` section. Each training
         message then has the round's rate as `lr` in its config.
-    num_rounds : under the older API, that of the `ServerConfig`. Only `out` and `average_rounds` need it.
+    num_rounds : under the older API, that of the `ServerConfig`. Only `out` and `average_rounds` need it. With
+        it, `auto` averages over a tenth of the rounds, under either API.
     initial_parameters, evaluate_fn, on_fit_config_fn, on_evaluate_config_fn : as in the older API's FedAvg.
     options : the rule's options. If `name` is a `Rule` object, they override its fields.
 
@@ -169,6 +174,13 @@ def strategy(
     )
     with naming_clients(names), _naming_arguments():
         scenario = _build_minimal_scenario(name, num_clients, participation, seed, options)
+        if get_supplied_keys(scenario) is not None:
+            # The ClientApp decides how the clients train.
+            scenario = _build_minimal_scenario(scenario.strategy, num_clients, participation, seed, {})
+            if older.num_rounds is not None and (window := choose_window(older.num_rounds)):
+                own.setdefault("average_rounds", window)
+            average = own.get("average_rounds", "none; give num_rounds to average over a tenth of them")
+            log.warning("strategy: note: %s, average_rounds=%s", describe_choice(scenario), average)
         if problem := explain_undeployable(scenario.strategy):
             raise ScenarioError(problem)
         if isinstance(scenario.strategy, Gossip):

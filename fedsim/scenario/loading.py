@@ -24,6 +24,7 @@ from fedsim.plugins.reference import (
 )
 from fedsim.scenario.across import Choice, parse_axes
 from fedsim.scenario.app_rate import adopt_app_rate
+from fedsim.scenario.auto import expand_auto, find_refusals
 from fedsim.scenario.changes import record_removal
 from fedsim.scenario.checks import compare_entries, search_space
 from fedsim.scenario.checks.consistency import check_sections_are_compatible
@@ -64,6 +65,7 @@ from fedsim.scenario.yaml_tree import (
     find_yaml_node_or_ancestor,
     plugin_object_to_yaml_mapping,
 )
+from fedsim.strategies.shorthands.auto import Auto
 
 log = logging.getLogger(__name__)
 
@@ -399,6 +401,11 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
             if name not in values and not spec.required:
                 valid[name] = spec.factory() if spec.factory else spec.default
     valid["folder"] = os.path.normpath(report.folder)
+    supplied = None
+    if isinstance(auto := valid.get("strategy"), Auto) and not report.problems:
+        for path, message in find_refusals(auto, valid):
+            report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
+        supplied = expand_auto(valid, resolved)
     if not raw.is_stored:
         for path, message in check_sections_are_compatible(valid):
             report.add_problem(find_yaml_node_or_ancestor(tree, path).location, path, message)
@@ -436,6 +443,7 @@ def _validate_sections(raw: RawScenario, written: RawScenario) -> Scenario:
         labels=labels,
         settings=_build_settings(written, full_tree, axes) if axes and not raw.is_stored else (),
         history=replace(history, unset_variables=unset_variables),
+        supplied_by_auto=supplied,
     )
     if "client" in valid:
         valid["client"] = adopt_app_rate(valid["client"], str(valid["folder"]), raw)

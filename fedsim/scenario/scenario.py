@@ -120,6 +120,8 @@ class ScenarioOrigin:
     history: History = field(default_factory=History)
     filled_engine: Engine | None = None
     """The scenario's engine, if loading chose its `nodes` for this machine's GPUs."""
+    supplied_by_auto: tuple[str, ...] | None = None
+    """The keys outside `strategy` that `strategy: auto` filled in, or None for another strategy."""
 
 
 @dataclass(frozen=True, kw_only=True)

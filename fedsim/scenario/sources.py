@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any
 
 from fedsim.core import Problem, ScenarioError
+from fedsim.scenario.auto import get_supplied_keys
 from fedsim.scenario.override_merging import REFERENCE_KEY
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.serialization import to_mapping
@@ -61,11 +62,17 @@ def get_value_sources(scenario: Scenario) -> dict[str, ValueWithSource]:
     """
     values = {}
     for path, value in _flatten_scenario_settings(to_mapping(scenario)):
-        node = _find_written_value(scenario.origin.tree, path) if scenario.origin is not None else None
+        written = ("strategy",) if _is_chosen_by_auto(scenario, path) else path
+        node = _find_written_value(scenario.origin.tree, written) if scenario.origin is not None else None
         values[".".join(path)] = (
             ValueWithSource(value, node.location.source, node.location) if node else ValueWithSource(value, "default")
         )
     return values
+
+
+def _is_chosen_by_auto(scenario: Scenario, path: tuple[str, ...]) -> bool:
+    supplied = get_supplied_keys(scenario)
+    return supplied is not None and ".".join(path) in (*supplied, "strategy.name", "strategy.server_optimizer.kind")
 
 
 def format_location(location: SourceLocation) -> str:

@@ -40,6 +40,7 @@ from fedsim.scenario.yaml_tree import (
     is_bare_name,
     yaml_node_to_python_value,
 )
+from fedsim.strategies.shorthands.auto import Auto
 
 FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",
@@ -259,6 +260,9 @@ def _is_compare_entry_with_overrides(
     strategies: ValuesAllowedForKey,
     sections: Mapping[str, ConfigKeySpec],
 ) -> bool:
+    # `auto` supplies keys of other sections.
+    if options == get_config_keys(Auto):
+        return True
     keys = [key for key in node.entries if key != "name" and key not in (options or {})]
     if options is None and not did_you_mean(
         yaml_node_to_python_value(node).get("name"), strategies.config_classes or {}

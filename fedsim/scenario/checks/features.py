@@ -20,6 +20,7 @@ from fedsim.core.personalization import PersonalMethod
 from fedsim.core.strategy_traits import read_traits
 from fedsim.models.config import Model
 from fedsim.models.lora import find_lora
+from fedsim.models.lora.methods.base import CombiningMethod
 from fedsim.models.traits import read_model_traits
 from fedsim.participation import Participation
 from fedsim.participation.buffered.config import AnyServer
@@ -132,9 +133,11 @@ def _get_lora_method(model: Model) -> Any:
     return None if lora is None else lora.method_implementation
 
 
-def _trains_both_factors(model: Model) -> bool:
+def _rebuilds_factors(model: Model) -> bool:
     method = _get_lora_method(model)
-    return method is not None and method.frozen_factor is None
+    if method is None:
+        return False
+    return isinstance(method, CombiningMethod) or method.updates_base_weights or method.private_factor is not None
 
 
 def _has_private_parameters(personal: PersonalMethod | None) -> bool:
@@ -464,11 +467,11 @@ CLIENT_FEATURES = (
         name="{personal.method}",
     ),
     Feature(
-        "LoRA methods other than `ffa`",
-        _trains_both_factors,
-        lacks={"mean_model": "trains both factors, and the product of their averages is not the average model"},
+        "LoRA methods other than `fedit`, `ffa` and `rolora`",
+        _rebuilds_factors,
+        lacks={"mean_model": "does not only average both factors, so their average over the rounds is no model"},
         name="model.lora.method: {model.lora.method}",
-        remedy="remove server.average_rounds, or use method: ffa",
+        remedy="remove server.average_rounds, or use method: fedit",
     ),
     Feature(
         "the LoRA methods `fedex` and `flora`",

@@ -14,6 +14,7 @@ from fedsim.data.table import Table
 from fedsim.data.text import Text
 from fedsim.data.traits import DataConfig
 from fedsim.personal.local import LocalOnly
+from fedsim.scenario.auto import describe_choice, get_supplied_keys
 from fedsim.scenario.checks.consistency import predict_environment
 from fedsim.scenario.checks.idle_settings import (
     find_draws_of_absent_groups,
@@ -32,6 +33,7 @@ from fedsim.scenario.checks.strategy.privacy import explain_withheld_epsilon
 from fedsim.scenario.data_use import reading_data_for
 from fedsim.scenario.lost_values import find_lost_values
 from fedsim.scenario.plugins import find_metric_clashes
+from fedsim.scenario.raw_scenario import build_error_at_location
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.yaml_tree import find_yaml_node_or_ancestor, yaml_node_to_python_value
 from fedsim.strategies.peers import is_gossip
@@ -242,6 +244,9 @@ def find_warnings(scenario: Scenario, *, single_run: bool = False) -> Iterator[P
     >>> list(find_warnings(scenario))
     []
     """
+    if scenario.origin is not None and get_supplied_keys(scenario) is not None:
+        location = find_yaml_node_or_ancestor(scenario.origin.tree, ("strategy",)).location
+        yield build_error_at_location(location, "strategy", f"note: {describe_choice(scenario)}")
     yield from find_lost_values(scenario, "run" if single_run else None)
     yield from find_setting_warnings(scenario, single_run=single_run)
 

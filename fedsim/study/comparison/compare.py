@@ -30,6 +30,7 @@ from fedsim.core.wording import count_noun
 from fedsim.models.lora import find_lora
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
+from fedsim.scenario.auto import describe_choice
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
@@ -44,6 +45,7 @@ from fedsim.study.comparison.seeds import choose_seeds, warn_of_unused_seeds
 from fedsim.study.comparison.strategy_lists import (
     find_explicitly_set_keys,
     get_compared_methods_by_label,
+    list_auto_entries,
     merge_scenario_errors,
     replace_strategy,
 )
@@ -463,11 +465,14 @@ def _plan_setting(
     scenarios = splits.fix_all(scenarios, is_tuned=tune is not None)
     written = find_explicitly_set_keys(scenario, entries)
     scenarios = match_cohort(scenario, scenarios, written, {} if tune is None else tune.all_axes)
+    autos = list_auto_entries(scenario, entries)
+    for line in dict.fromkeys(map(describe_choice, autos.values())):
+        log.warning("strategy: note: %s", line)
     grid = None
     if tune is not None:
         changed = find_explicitly_set_keys(replace(scenario, origin=None), entries)
         kept = free_default_options(tune, scenarios, written, changed)
-        grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys)
+        grid = build_tuning_grid(tune, scenarios, kept, seeds, setting_keys, autos)
         reject_leaking_trials(grid)
         # A method whose clients are scored is tuned on their scores instead.
         unscored = (point.tuning_scenario for point in grid.points if point.tuning_scenario.evaluate.clients is None)

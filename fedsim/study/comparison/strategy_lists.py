@@ -31,6 +31,7 @@ from fedsim.scenario import (
     parse_yaml_text,
     to_mapping,
 )
+from fedsim.scenario.auto import get_supplied_keys
 from fedsim.scenario.config_types import get_config_keys
 from fedsim.scenario.default_nodes import unset_gpu_nodes
 from fedsim.scenario.error_messages import did_you_mean
@@ -396,12 +397,23 @@ def find_explicitly_set_keys(scenario: Scenario, entries: Mapping[str, Any]) -> 
     return keys
 
 
+def list_auto_entries(scenario: Scenario, entries: Mapping[str, Any]) -> dict[str, Scenario]:
+    """Return the entries whose strategy is `auto`, each with the scenario in which it was expanded."""
+    written = {label: entry.scenario for label, entry in entries.items() if isinstance(entry, Variant)}
+    written |= {label: scenario for label, entry in entries.items() if entry is scenario.strategy}
+    return {label: one for label, one in written.items() if get_supplied_keys(one) is not None}
+
+
 def replace_strategy(scenario: Scenario, rule: Strategy, name: str) -> Scenario:
     """Return a validated copy of the scenario with another strategy.
 
     Raises ScenarioError with every reason why the strategy does not fit the scenario.
     """
     mapping = {key: value for key, value in to_mapping(unset_gpu_nodes(scenario)).items() if key not in STUDY_SECTIONS}
+    if rule != scenario.strategy:
+        # The values of `auto` do not suit its rivals.
+        for section, name in (key.split(".") for key in get_supplied_keys(scenario) or ()):
+            del mapping[section][name]
     mapping["strategy"] = serialize_config_value(rule, implied=False)
     mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # Names are limited to 200 characters.
     try:

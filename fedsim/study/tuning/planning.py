@@ -47,6 +47,7 @@ TUNING_SEED_OFFSET = 100_000
 TUNABLE_SECTIONS = ("strategy", "client", "uplink", "memory")
 """The sections that can be tuned per method. All others describe the setting, which the methods share."""
 FIXED_BY_SETTING = "the setting under `across` fixes it"
+CHOSEN_BY_AUTO = "`auto` needs no tuning; to tune it, list it under `tune.entries`"
 
 
 @dataclass(frozen=True)
@@ -265,6 +266,7 @@ def build_tuning_grid(
     explicit_keys: Mapping[str, Sequence[str]],
     seeds: Sequence[int],
     setting_keys: Collection[str] = (),
+    auto_labels: Collection[str] = (),
 ) -> TuningGrid:
     """Plan the search of each method of a comparison, and check its starting values.
 
@@ -275,12 +277,18 @@ def build_tuning_grid(
     explicit_keys : the dotted keys that each method sets explicitly. They are not tuned for that method.
     seeds : the comparison's seeds, which tuning avoids.
     setting_keys : the dotted keys that the setting under `across` fixes for all methods.
+    auto_labels : the methods whose strategy is `auto`. They are tuned only if they are named, or have no rivals.
 
     Raises
     ------
     ScenarioError : a key exists in none of the methods, or some values are invalid. All problems are reported together.
     """
     grids, skip_reasons = _choose_grids(request, scenarios, explicit_keys, setting_keys)
+    if len(auto_labels) < len(scenarios):
+        for label in auto_labels:
+            if label not in request.named_keys:
+                skip_reasons |= dict.fromkeys(((label, key) for key in grids[label]), CHOSEN_BY_AUTO)
+                grids[label] = {}
     _check_number_of_runs(request, grids)
     _reject_tuned_trial_keys(request, grids)
     first = next(iter(scenarios.values()))

@@ -1,0 +1,36 @@
+"""A rule and a server optimizer that need no tuning.
+
+This is short for `{name: fedavg, server_optimizer: {kind: fixed_muon}}`, and takes that rule's options. Unless the
+scenario sets them, it also gives clients with plain SGD `lr: 0.01` and `clip_norm: 10`, and sets
+`server.average_rounds` to a tenth of the rounds. A stored scenario holds these values instead of `auto`.
+
+It refuses the settings in which it has trailed tuning by more than two points.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Literal
+
+from fedsim.core.server_optimizer import ServerOptimizer
+from fedsim.optimizers.server.fixed_muon import FixedMuon
+from fedsim.strategies.fedavg import FedAvg
+
+DEFAULT = FixedMuon()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Auto(FedAvg):
+    """One run without tuning: FedAvg with Muon of fixed length, and values for the clients that suit it.
+
+    >>> Auto(server_lr=2).expand() == FedAvg(server_lr=2, server_optimizer=FixedMuon())
+    True
+    """
+
+    name: Literal["auto"] = "auto"  # type: ignore[assignment]
+    server_optimizer: ServerOptimizer | None = DEFAULT
+    """Options of the `fixed_muon` server optimizer."""
+
+    def expand(self) -> FedAvg:
+        """Return the rule for which this stands."""
+        return FedAvg(**{option.name: getattr(self, option.name) for option in fields(self) if option.name != "name"})
