@@ -21,7 +21,8 @@ from fedsim.strategies.shorthands.auto import Auto
 
 CLIENT_LR = 0.01
 CLIP_NORM = 10.0
-TUNE_INSTEAD = "write `strategy: {}` and `tune: auto`, and run `fedsim compare`"
+WARM_SERVER_LR = 0.3
+TUNE_INSTEAD = "run `fedsim compare` with `compare: [fedavgm, fedavg_muon]` and `tune: auto` instead"
 
 
 def expand_auto(sections: dict[str, Any], tree: MappingNode) -> tuple[str, ...]:
@@ -39,6 +40,8 @@ def expand_auto(sections: dict[str, Any], tree: MappingNode) -> tuple[str, ...]:
 
 
 def _propose_values(sections: Mapping[str, Any]) -> Iterator[tuple[str, str, float]]:
+    if sections["model"].initial_weights_source is not None:
+        yield "strategy", "server_lr", WARM_SERVER_LR
     client = sections["client"]
     if client.app is None and client.work.name == "sgd" and client.optimizer == "sgd":
         yield "client", "lr", CLIENT_LR
@@ -59,13 +62,13 @@ def _count_conflicts(sections: Mapping[str, Any]) -> int:
 def find_refusals(auto: Auto, sections: Mapping[str, Any]) -> ProblemIterator:
     """Yield why one untuned run is not known to match tuning here."""
     model = sections["model"]
+    has_custom_weights = model.is_custom_module and model.initial_weights_source is not None
     if not isinstance(auto.server_optimizer, FixedMuon):
         yield ("strategy", "server_optimizer"), f"auto uses fixed_muon; for another, set name: {auto.expand().name}"
     elif sections["privacy"] is not None or auto.server_noise:
-        yield ("strategy",), f"auto trails tuning under privacy noise; {TUNE_INSTEAD.format('fedavgm')}"
-    elif isinstance(model, HuggingFace) or find_lora(model) is not None or model.initial_weights_source is not None:
-        text = "auto takes steps that suit training from scratch, and trails tuning from pretrained weights"
-        yield ("strategy",), f"{text}; {TUNE_INSTEAD.format('fedavgm')}"
+        yield ("strategy",), f"auto trails tuning under privacy noise; {TUNE_INSTEAD}"
+    elif isinstance(model, HuggingFace) or find_lora(model) is not None or has_custom_weights:
+        yield ("strategy",), f"auto knows no step length that suits every pretrained model; {TUNE_INSTEAD}"
 
 
 def get_supplied_keys(scenario: Scenario) -> tuple[str, ...] | None:

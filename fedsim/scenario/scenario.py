@@ -121,7 +121,7 @@ class ScenarioOrigin:
     filled_engine: Engine | None = None
     """The scenario's engine, if loading chose its `nodes` for this machine's GPUs."""
     supplied_by_auto: tuple[str, ...] | None = None
-    """The keys outside `strategy` that `strategy: auto` filled in, or None for another strategy."""
+    """The keys that `strategy: auto` filled in, or None for another strategy."""
 
 
 @dataclass(frozen=True, kw_only=True)

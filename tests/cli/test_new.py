@@ -23,20 +23,19 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
     assert "wrote my-study.yaml" in capsys.readouterr().out
     scenario = load("my-study.yaml")
     assert (scenario.name, scenario.data.dataset, scenario.strategy.name) == ("my study", "digits", "fedavg")
+    assert (scenario.strategy.server_optimizer.kind, scenario.client.lr) == ("fixed_muon", 0.01)
     assert main(["validate", "my-study.yaml"]) == 0
 
 
-@pytest.mark.parametrize("index", [0, 1])
-def test_the_template_shows_the_start_that_the_manual_recommends(index):
+def test_the_template_starts_as_the_manual_recommends_and_can_compare():
     guide = (Path(__file__).parents[2] / "docs/explanation/choosing-a-strategy.md").read_text()
-    line = [line for line in guide.splitlines() if line.startswith("strategy:")][index]
     main(["new", "x"])
-    text = re.sub(r"^strategy:\n(  .*\n)+", "", Path("x.yaml").read_text(), flags=re.MULTILINE)
-    text = re.sub(rf"^# ({re.escape(line)}|compare:|  - |tune:)", r"\1", text, flags=re.MULTILINE)
-    Path("x.yaml").write_text(text)
+    text = Path("x.yaml").read_text()
+    assert re.findall(r"(?m)^strategy: \w+", text) == re.findall(r"(?m)^strategy: \w+", guide)[:1]
+    Path("x.yaml").write_text(re.sub(r"(?m)^# (compare:|  - |tune:)", r"\1", text))
     scenario = load("x.yaml")
-    assert (scenario.strategy.server_optimizer.kind, scenario.strategy.server_lr) == ("muon", 2)
-    assert (len(scenario.compare), scenario.tune.budget, scenario.tune.momentum) == (4, "auto", True)
+    assert (len(scenario.compare), scenario.tune.budget, scenario.tune.momentum) == (3, "auto", True)
+    assert [variant.name for variant in scenario.origin.variants] == ["auto"]
 
 
 @pytest.mark.parametrize(

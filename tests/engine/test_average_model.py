@@ -53,7 +53,7 @@ CASES = {
     "stock": {"strategy": {"name": "stock", "flower": "FedAdam"}, "engine": {"kind": "serial", "nodes": 4}},
     "fedbabu": {"personal": {"method": "fedbabu"}, "model": {"name": Normed}},
     "ditto": {"personal": {"method": "ditto"}},
-    "ffa": adapt("ffa"),
+    **{method: adapt(method) for method in ("ffa", "fedit", "rolora")},
     "top_3": {"task": {"metrics": ["top_3"]}},
     "quadratic": {
         "data": {"dataset": "quadratic", "centers": [[0.0], [2.0], [6.0], [7.0]]},
@@ -193,7 +193,7 @@ def test_scalars_rebuild_the_average(tmp_path):
         {"compare": ["fedavg", "fedawe"]},
         *({"personal": {"method": name}} for name in ("fedper", "fedbn", "local")),
         {"personal": {"method": "ditto", "private": ["*.bias"]}},
-        *map(adapt, ("fedit", "rolora", "fedex", "fedsa")),
+        *map(adapt, ("flexlora", "flora", "fedex", "fedsa")),
         *({"server": {"average_rounds": value}} for value in (0, 2.5, True)),
     ],
 )

@@ -46,7 +46,7 @@ model: {name: mlp, hidden: [64]}              # also linear, lenet, cnn, resnet1
 client:                     # local training in each round
   local_steps: 5            # SGD steps; or set local_epochs, the number of passes over the client's data
   batch_size: 16
-  lr: 0.1
+  # lr: 0.1                 # `strategy: auto` supplies its own rate; for other strategies, this is the default
   # momentum: 0.9
   # weight_decay: 0.0001
   # proximal_mu: 0.01       # FedProx
@@ -63,18 +63,13 @@ participation:              # client availability and sampling; independent of t
 # groups: {hospitals: {size: 5, participation: full}, phones: {client: {local_steps: 2}}}
 # devices: {steps_per_s: 4, deadline_s: 1, late: partial}    # slow clients deliver the steps that fit
 
-# Recommended start: more weight for rare clients, and the optimizer Muon on the server; see "Choosing a strategy" in
-# the manual. Replace the whole block `strategy` with the next line, and uncomment `server`. This task's `client.lr`
-# can stay; on yours, take a quarter of the one that suits FedAvg.
-# strategy: {name: fedstale_recent, server_lr: 2, server_optimizer: {kind: muon}}
-# A close second, which stores no updates:
-# strategy: {name: fedavg_muon, server_lr: 2}
-strategy:
-  name: fedavg              # also fedvarp, fedstale, fedau, mifa, gossip
-  normalise: participants   # or population, or inverse_probability (unbiased)
-  weights: uniform          # or examples, to weight clients by their size as in McMahan et al.
-  # server_lr: 1.0          # the default is the optimizer's
-  # server_optimizer: {kind: adam}            # or momentum, muon, yogi, amplify, fedhyper, ...
+strategy: auto              # one run without tuning; see "Choosing a strategy" in the manual
+# For a method of your choice, replace that line with a block such as this one:
+# strategy:
+#   name: fedavg            # also fedvarp, fedstale, fedau, mifa, gossip
+#   normalise: participants # or population, or inverse_probability (unbiased)
+#   weights: uniform        # or examples, to weight clients by their size as in McMahan et al.
+#   server_optimizer: {kind: adam}            # or momentum, muon, yogi, amplify, fedhyper, ...
 
 # server: {average_rounds: 10}                # score and save an average of the server's recent models
 
@@ -95,10 +90,10 @@ engine: {kind: auto}        # one process or one per core, whichever is faster. 
 # compare:
 #   - {name: fedavg, server_optimizer: null}
 #   - fedavgm
-#   - fedavg_muon
+#   - auto
 #   - {name: fedstale_recent, server_optimizer: {kind: muon}, label: FedStale-recent with Muon}
 # seeds: 10
-# tune: {budget: auto, momentum: true}        # each entry first searches for its learning rates and server momentum
+# tune: {budget: auto, momentum: true}        # each entry but auto first searches for its rates and server momentum
 
 # sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # a grid of nine runs for `fedsim sweep`
 """

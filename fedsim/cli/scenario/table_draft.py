@@ -43,6 +43,8 @@ _CLOCK = re.compile(r"\s*\d+(:\d\d){1,2}([.,]\d+)?\s*")
 MAX_LISTED_FEATURES = 60
 MAX_CLIENTS = 10
 MAX_COHORT = 30
+MIN_ROWS_FOR_AUTO = 10_000
+"""`auto` can overfit a small table, and the tables on which it has matched tuning are about this large."""
 MIN_ROWS_FOR_MLP = 2000
 _MIN_ROWS_PER_CLIENT = 25
 _COMMENT_COLUMN = 34
@@ -274,14 +276,19 @@ class TableDraft:
             self.sections["model"] = {"name": "linear"}, f"{rows:,} training rows are few for a network such as mlp"
         else:
             self.sections["model"] = {"name": "mlp", "hidden": [64]}, "a small network; or linear"
-        training = {"local_steps": 4, "batch_size": 32, "lr": 0.05, "clip_norm": 2}
-        training["weight_decay"] = float(f"{1 / rows:.0e}")
-        schedule = {"kind": "cosine", "rounds": "${rounds}"}
-        self.sections["client"] = training | {"schedule": schedule}, "local training in each round"
+        training: dict[str, Any] = {"local_steps": 4, "batch_size": 32, "weight_decay": float(f"{1 / rows:.0e}")}
+        # `auto` needs scaled inputs.
+        has_own_scale = not self.given.keys().isdisjoint(("normalise", "normalize"))
+        if rows >= MIN_ROWS_FOR_AUTO and not has_own_scale:
+            strategy: Entry = {"name": "auto", "weights": "examples"}, "one run without tuning"
+        else:
+            training |= {"lr": 0.05, "clip_norm": 2, "schedule": {"kind": "cosine", "rounds": "${rounds}"}}
+            optimizer = {"kind": "momentum", "momentum": 0.9}
+            strategy = {"name": "fedavg", "weights": "examples", "server_optimizer": optimizer}, "FedAvgM"
+        self.sections["client"] = training, "local training in each round"
         if data.num_clients > MAX_COHORT:
             self.sections["participation"] = {"kind": "uniform", "size": MAX_COHORT}, "the clients of each round"
-        optimizer = {"kind": "momentum", "momentum": 0.9}
-        self.sections["strategy"] = {"name": "fedavg", "weights": "examples", "server_optimizer": optimizer}, "FedAvgM"
+        self.sections["strategy"] = strategy
         self.sections["evaluate"] = {"every": 20}, "rounds between evaluations on the test rows"
 
     def _list_data(self) -> dict[str, Entry]:

@@ -24,6 +24,7 @@ from fedsim.engine.experiment.ambiguities import find_layout_ambiguities, find_t
 from fedsim.engine.experiment.app_probes import ask_for_sizes
 from fedsim.engine.experiment.async_arrival_schedule import check_arrival_schedule, is_arrival_schedule_synchronous
 from fedsim.engine.experiment.attendance import build_environment_info
+from fedsim.engine.experiment.auto_data import find_unfit_data
 from fedsim.engine.experiment.client_evaluation import choose_scored_clients
 from fedsim.engine.experiment.components import Experiment
 from fedsim.engine.experiment.declared_padding import ignore_declared_padding
@@ -175,6 +176,7 @@ def _build_experiment_components(
     scenario = fit_model(scenario, data)
     if not is_stored:
         _refuse(find_unfit_embeddings(scenario, data))
+        _refuse(find_unfit_data(scenario, data))
     data = ignore_declared_padding(scenario, data)
     try:
         return _assemble_experiment(scenario, data, inputs, branch, is_stored=is_stored)
