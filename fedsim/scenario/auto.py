@@ -62,12 +62,13 @@ def _count_conflicts(sections: Mapping[str, Any]) -> int:
 def find_refusals(auto: Auto, sections: Mapping[str, Any]) -> ProblemIterator:
     """Yield why one untuned run is not known to match tuning here."""
     model = sections["model"]
-    has_custom_weights = model.is_custom_module and model.initial_weights_source is not None
+    # Warm starts were tried only with the plain built-in networks.
+    is_untried_start = model.is_custom_module and model.initial_weights_source is not None
     if not isinstance(auto.server_optimizer, FixedMuon):
         yield ("strategy", "server_optimizer"), f"auto uses fixed_muon; for another, set name: {auto.expand().name}"
     elif sections["privacy"] is not None or auto.server_noise:
         yield ("strategy",), f"auto trails tuning under privacy noise; {TUNE_INSTEAD}"
-    elif isinstance(model, HuggingFace) or find_lora(model) is not None or has_custom_weights:
+    elif isinstance(model, HuggingFace) or find_lora(model) is not None or is_untried_start:
         yield ("strategy",), f"auto knows no step length that suits every pretrained model; {TUNE_INSTEAD}"
 
 

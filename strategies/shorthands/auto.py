@@ -2,11 +2,11 @@
 
 This is short for `{name: fedavg, server_optimizer: {kind: fixed_muon}}`, and takes that rule's options. Unless the
 scenario sets them, it also gives clients with plain SGD `lr: 0.01` and `clip_norm: 10`, and sets
-`server.average_rounds` to a tenth of the rounds. A built-in model that starts from a file of weights gets
+`server.average_rounds` to a tenth of the rounds. A warm start of a plain network, such as `mlp` or `lenet`, gets
 `server_lr: 0.3`. A stored scenario holds these values instead of `auto`.
 
-It refuses privacy noise, LoRA, models from Hugging Face, a custom model that starts from a file of weights, unscaled
-inputs, and fewer than 1,000 training examples.
+It refuses privacy noise, LoRA, models from Hugging Face, warm starts of other models, unscaled inputs,
+and fewer than 1,000 training examples.
 """
 
 from __future__ import annotations

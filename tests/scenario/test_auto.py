@@ -107,6 +107,8 @@ def test_a_warm_start_takes_shorter_steps(tmp_path):
     warm = [("model.init", {"file": str(tmp_path / "first/params.npz")})]
     assert from_dict(AUTO, warm).strategy.server_lr == 0.3
     assert from_dict(AUTO, [*warm, "strategy.server_lr=1"]).strategy.server_lr == 1
+    with pytest.raises(ScenarioError, match="tune: auto"):
+        from_dict(AUTO | {"model": {"name": Net}}, warm)
 
 
 def draw_table(rows, scale=1):
@@ -115,6 +117,7 @@ def draw_table(rows, scale=1):
     return pd.DataFrame({"x": scale * x, "item": generator.integers(1000, 1100, rows), "label": (x > 0).astype(int)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "scale"), [(600, 1), (2000, 500)])
 def test_few_examples_and_unscaled_inputs_are_refused_before_training(rows, scale, tmp_path, quick_studies):
     draw_table(rows, scale).to_csv(tmp_path / "t.csv", index=False)
@@ -127,6 +130,7 @@ def test_few_examples_and_unscaled_inputs_are_refused_before_training(rows, scal
     assert not [*tmp_path.rglob("rounds.csv")]
 
 
+@pytest.mark.slow
 def test_ids_are_not_taken_for_unscaled_inputs(tmp_path):
     data = {"dataset": draw_table(2000), "ids": ["item"], "clients": 4}
     assert fedsim.run(AUTO | {"data": data}, out=tmp_path / "run").final["test_accuracy"] > 0.9
@@ -160,6 +164,7 @@ def test_a_flower_deployment_runs_it_on_an_open_fleet(given, written):
     assert run("auto", **given).tolist() == expected.tolist()
 
 
+@pytest.mark.slow
 def test_new_writes_it_for_a_large_table(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     draw_table(13_000, 500).drop(columns="item").to_csv("t.csv", index=False)

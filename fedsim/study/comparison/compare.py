@@ -30,7 +30,7 @@ from fedsim.core.wording import count_noun
 from fedsim.models.lora import find_lora
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
-from fedsim.scenario.auto import describe_choice
+from fedsim.scenario.auto import describe_choice, get_supplied_keys
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
@@ -296,6 +296,12 @@ def run_comparison(
 ) -> dict[str, Comparison]:
     """Tune and run the entries, and return the comparison in each setting by its label."""
     parts = study.parts
+    for part in parts:
+        # `auto` may refuse the data, which must not wait for the tuning of its rivals.
+        autos = {label: run for label, run in part.scenarios.items() if get_supplied_keys(run) is not None}
+        if autos and part.grid is not None:
+            with SequentialScenarioRunner(runner.signals) as validator:
+                _validate_scenarios_with_data(validator, study.seeds[0], autos, part.input_hashes)
     predicted = study.predict_runs(lambda _: None, last)
     if any(part.grid is not None and part.grid.request.budget for part in parts):
         runner = runner.expecting(predicted)

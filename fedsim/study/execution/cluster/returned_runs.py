@@ -51,6 +51,7 @@ from fedsim.run_folder.writer import RunFolder
 from fedsim.scenario import RayEngine, Scenario
 from fedsim.scenario.plugins import record_in_memory_plugins, run_used_same_plugin_objects
 from fedsim.scenario.sections import Device, to_serial_engine
+from fedsim.store.service_sink import open_sinks
 from fedsim.store.sink import LocalBufferFileSink, write_spool_file_to_database
 from fedsim.study.execution.run_execution import ExecutableRun, with_shared_results_database
 from fedsim.system.files import reporting_disk_errors
@@ -247,7 +248,8 @@ class ReturnedRun:
                 trackers.append(config.open(self._folder))
             except FedsimError as error:
                 log.warning("%s: %s; the run is stored without this sink", self._folder, error)
-        return RemoteEventRecorder(replace(metrics, sinks=()).open(self._folder)), RemoteEventRecorder(trackers)
+        service = open_sinks(replace(metrics, sinks=()), self._folder)
+        return RemoteEventRecorder(service), RemoteEventRecorder(trackers)
 
 
 def _point_scenario_to_study_database(job: ExecutableRun) -> Scenario:
