@@ -59,6 +59,7 @@ nav:
   - Home: index.md
   - Start here:
       - quickstart.md
+      - start/first-comparison.md
       - start/compare-strategies.md
       - start/plan-a-deployment.md
       - start/improve-a-flower-app.md

@@ -1,4 +1,4 @@
-"""The README's figure of the gains over FedAvg, and its caption, for `papers.py`."""
+"""The benchmark's figure of the gains over FedAvg, and its caption, for `papers.py`."""
 
 from __future__ import annotations
 

@@ -164,8 +164,11 @@ def check_views(entry, service):
     for run in runs:
         assert_has_all_values(run.rounds, run.folder)
         assert_has_all_values(fedsim.load(database, runs=[run.id]), run.folder)
-        assert len(run.clients) == run.summary["clients"]
-        assert run.clients.participations.sum() == read_rounds_csv(run.folder).cohort_size.sum()
+        # The centralized reference trains as one client, but is scored on all.
+        scored = (run.summary.get("judged") or {}).get("of", run.summary["clients"])
+        assert len(run.clients) == scored
+        if scored == run.summary["clients"]:
+            assert run.clients.participations.sum() == read_rounds_csv(run.folder).cohort_size.sum()
     for trial in Path(entry).glob("tuning/*/rounds.csv"):
         assert_has_all_values(fedsim.open_run(trial.parent).rounds, trial.parent)
 

@@ -215,7 +215,7 @@ def test_each_row_of_the_fleets_has_the_score_verdict_and_margin_of_the_records(
 def test_the_caption_names_the_undertuned_methods_of_the_figure():
     drawn = {(card, setting, label) for card, setting, method in read_figure() for label in ("FedAvg", method)}
     undertuned = {label.removesuffix(" with balance") for *where, label in drawn if compute_margin(*where, label) > 1.5}
-    assert {*re.findall(r"Fed[\w-]+(?: with Muon)?|Gossip", read_block("README.md", "undertuned"))} == undertuned
+    assert {*re.findall(r"Fed[\w-]+(?: with Muon)?|Gossip", read_block("docs/explanation/rare-clients.md", "undertuned"))} == undertuned
 
 
 def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings():

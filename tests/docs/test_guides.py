@@ -120,8 +120,8 @@ def test_troubleshooting_examples_give_their_exit_codes(
 
 @pytest.mark.slow
 @pytest.mark.full
-def test_readme_comparison_is_the_shipped_one_and_takes_a_hook(quick_studies):
-    (scenario,) = read_code_blocks(ROOT / "README.md", "yaml")
+def test_first_comparison_is_the_shipped_one_and_takes_a_hook(quick_studies):
+    (scenario,) = read_code_blocks(ROOT / "docs/start/first-comparison.md", "yaml")
     method = dict(NAMED_FILE.findall((ROOT / "docs/how-to/local-training.md").read_text()))["hooks.py"]
     path = ROOT / "scenarios" / "first-comparison.yaml"
     assert path.read_text().endswith(scenario)

@@ -1,4 +1,4 @@
-"""Follow the README, the quickstart and the walk-throughs from an empty folder: briefly, and with `--full` as written.
+"""Follow the quickstart and the walk-throughs from an empty folder: briefly, and with `--full` as written.
 
 `./check --outputs NAME` runs `test_NAME` to renew a page; see `walkthroughs.py`.
 """
@@ -57,7 +57,7 @@ def follow(capfd):
     return follow_page
 
 
-def test_readme(walk, capfd):
+def test_first(walk, capfd):
     (command,) = re.findall(r"`fedsim (compare scenarios/[^`]+)`", walk.page.read_text())
     Path("scenarios").mkdir()
     shutil.copy(ROOT / "scenarios/first-comparison.yaml", "scenarios")

@@ -1,4 +1,4 @@
-"""Check and renew the outputs that the README, the quickstart and the walk-throughs show.
+"""Check and renew the outputs that the quickstart and the walk-throughs show.
 
 Usage: python -m tests.docs.walkthroughs [NAME ...]    (or ./check --outputs [NAME ...])
 
@@ -25,7 +25,7 @@ from tests.docs.pasted_output import find_changes, select_lines
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
-    "readme": "README.md",
+    "first": "docs/start/first-comparison.md",
     "quickstart": "docs/quickstart.md",
     "paper": "docs/start/compare-strategies.md",
     "plan": "docs/start/plan-a-deployment.md",

@@ -1,4 +1,4 @@
-"""What the README says about its first comparison. `test_other_processors.py` repeats this test."""
+"""What the manual says about its first comparison. `test_other_processors.py` repeats this test."""
 
 import re
 
@@ -14,10 +14,10 @@ SCENARIO = ROOT / "scenarios" / "first-comparison.yaml"
 @pytest.mark.slow
 @pytest.mark.full
 @pytest.mark.timeout(1800)
-def test_the_claims_of_the_readme_hold(tmp_path, quick_studies):
+def test_the_claims_of_the_page_hold(tmp_path, quick_studies):
     study = fedsim.compare(SCENARIO, out=tmp_path / "study")
     assert study.table.test_accuracy_seeds.tolist() == [10] * 8
-    (table,) = read_code_blocks(ROOT / "README.md", "text")
+    (table,) = read_code_blocks(ROOT / "docs/start/first-comparison.md", "text")
     rows = [re.split(r"  +", row.strip()) for row in table.splitlines()[2:10]]
     # Another processor may classify a few test examples differently.
     assert study.table.test_accuracy.tolist() == pytest.approx([float(row[1]) for row in rows], abs=0.002)

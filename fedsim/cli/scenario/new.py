@@ -156,7 +156,7 @@ def new(
     out: Annotated[str | None, typer.Option(metavar="FILE", help="The file to write; default NAME.yaml.")] = None,
     template: Annotated[
         Template,
-        typer.Option(help="A small network on bundled digits, ResNet-18 on CIFAR-10, or a scenario of the README."),
+        typer.Option(help="A small network on bundled digits, ResNet-18 on CIFAR-10, or a scenario of the manual."),
     ] = Template.DIGITS,
     data: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write a scenario for this table, or this folder of tables.")
