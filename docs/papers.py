@@ -48,6 +48,7 @@ from rare_clients import (
     tabulate_recent,
     tabulate_remedies,
 )
+from untuned import draw_untuned, read_fleets, read_new_tasks, tabulate_contests, tabulate_rates
 
 from fedsim.analysis.cards.files import JSON_FILE
 from fedsim.analysis.cards.records import RECORDS_FILE, read_records
@@ -87,6 +88,7 @@ MARKED_PAGES = (
     "../scenarios/cards/claims.md",
     "../scenarios/cards/benchmark.md",
     "../scenarios/cards/published-numbers.md",
+    "../scenarios/cards/untuned.md",
     "../README.md",
 )
 """Written pages, in which the text between `<!-- NAME -->` and `<!-- end -->` is generated."""
@@ -111,7 +113,7 @@ def save_results(folders: Sequence[str]) -> None:
         overrides = [*OVERRIDES.get(name, ())]
         is_changed = result["form"] != "full" or result["changed"] != overrides or result["added"]
         tabulated = (*SOURCES, *OVERRIDES, *TASKS, *SERIES, FLEET, *FLEETS, DEEPER, FOCUS, *AVERAGED, *REMEDIES)
-        if name in tabulated and is_changed:
+        if (name in tabulated or name.startswith("untuned")) and is_changed:
             command = " --set ".join([f"fedsim reproduce {name}", *overrides])
             sys.exit(f"{path}: is not the result of `{command}`; add no --quick, --set, --seeds or --add to that")
         if name in SOURCES and not any(table["metric"] in ("published", "summary") for table in result["tables"]):
@@ -124,6 +126,8 @@ def save_results(folders: Sequence[str]) -> None:
             draw_curves(result, [records, Path(folder, RECORDS_FILE)], FOLDER / "figures" / f"{name}.png")
         if name in (*FLEETS, SIMULATED):
             draw_gains(read_settings(_read_results()), FOLDER / "figures" / "gain-by-label-shift.png")
+        if name in FLEETS or name.startswith("untuned-"):
+            draw_untuned(FOLDER / "figures" / "untuned.png")
 
 
 def _read_results() -> dict[str, Result]:
@@ -167,6 +171,9 @@ def build_pages() -> dict[str, str]:
         "muon": join_cells(*tabulate_muon(settings)),
         "starting values": join_cells(*tabulate_starts(settings)),
         "methods": join_cells(*tabulate_methods(settings)),
+        "untuned fleets": join_cells(*tabulate_contests(read_fleets())),
+        "untuned tasks": join_cells(*tabulate_contests(read_new_tasks())),
+        "untuned rates": join_cells(*tabulate_rates()),
         "headline numbers": _count_experiments(recorded),
         "changed": _format_changes(recorded),
         "first runs smoothed": format_smoothed_first_runs(),

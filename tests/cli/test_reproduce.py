@@ -248,6 +248,8 @@ def stand_ins(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypa
     Path("fetched/skype/skype.csv").write_text(f"client,start_s,end_s\n{sessions}")
     Path("fetched/letter").mkdir()
     Path("fetched/letter/letter.dat").write_text("".join(f"{row % 7},{row % 5},{row % 26}\n" for row in range(5000)))
+    Path("fetched/magic").mkdir()
+    Path("fetched/magic/magic.dat").write_text("".join(f"{row % 7},{row % 5},{row % 2}\n" for row in range(5000)))
     Path("data", CARBON_MATRIX).write_text("1,1\n" * 7)
     write_complete_works(Path("data/pg100.txt"))
     Path("data/extrasensory").symlink_to(write_sensing_users(tmp_path_factory.getbasetemp()))
@@ -271,6 +273,7 @@ LARGE_RESULTS = (
     "fleet-augmented",
     "fleet-text",
     "muon-transformer",
+    *(name for name in list_builtin_cards() if name.startswith("untuned")),
 )
 
 
@@ -445,7 +448,7 @@ def test_card_runs_on_local_data_files(name: str) -> None:
     if name == "privacy-fashion":
         # The budget holds for batches of a tenth of a client's examples, and the stand-ins are smaller.
         options += ["--set", "client.batch_size=6"]
-    if name in ("fleet-text", "muon-transformer"):
+    if name in ("fleet-text", "muon-transformer", "untuned-text", "untuned-transformer"):
         # The stand-ins have eight short roles.
         options += ["--set", "data={clients: 8, min_characters: 120}", "--set", "participation.select.size=4"]
     assert main(["reproduce", name, "--quick", *options]) == 0
