@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
@@ -15,6 +15,8 @@ from fedsim.clients.kernels.step_hooks.checks import is_interruption
 from fedsim.models.modules import torch_private
 
 Operations = list[tuple[str, ...]]
+DIFFERS = "its operations differ between two steps, or between two copies of the model"
+REPLAY_DIFFERS = "a replay has given another result than the eager step"
 _WAITS = "the step reads a value from the GPU, as `.item()` or a branch on a tensor does"
 _COPIES = "the step copies a tensor between the CPU and the GPU"
 
@@ -28,9 +30,13 @@ def rehearse(step: Callable[[], object], own: Sequence[Tensor]) -> Operations:
 
     The model's `own` tensors are named by their position, so a faithful copy of the model gives the same list.
     """
-    recorder = _Recorder(own)
+    return record_operations(step, Recorder(own), _refusing_waits())
+
+
+def record_operations(step: Callable[[], object], recorder: Recorder, guard: AbstractContextManager[Any]) -> Operations:
+    """Run a step under a recorder, and under a `guard` that raises an error if Python reads a tensor's values."""
     try:
-        with _refusing_waits(), recorder:
+        with guard, recorder:
             step()
     except Exception as error:
         if is_interruption(error):
@@ -54,7 +60,9 @@ def _refusing_waits() -> Iterator[None]:
         torch.cuda.set_sync_debug_mode(before)
 
 
-class _Recorder(torch_private.TorchDispatchMode):  # type: ignore[no-untyped-call]
+class Recorder(torch_private.TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Lists the operations that PyTorch runs, and notes an obstacle to their replay."""
+
     def __init__(self, own: Sequence[Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.operations: Operations = []
@@ -70,7 +78,7 @@ class _Recorder(torch_private.TorchDispatchMode):  # type: ignore[no-untyped-cal
     def __torch_dispatch__(
         self, func: Any, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        inputs = list(_flatten([*args, *(kwargs or {}).values()]))
+        inputs = list(flatten_arguments([*args, *(kwargs or {}).values()]))
         tensors = [value for value in inputs if isinstance(value, Tensor)]
         name = func.overloadpacket.__name__
         if name in ("_to_copy", "copy_"):
@@ -96,7 +104,7 @@ def _get_address(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr() if tensor.layout == torch.strided else 0
 
 
-def _flatten(values: Sequence[Any]) -> Iterator[Any]:
+def flatten_arguments(values: Sequence[Any]) -> Iterator[Any]:
     for value in values:
         if isinstance(value, list | tuple):
             yield from value

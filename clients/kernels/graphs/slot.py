@@ -19,14 +19,15 @@ from torch import Tensor
 from fedsim.clients.kernels.client_group import ClientGroup, ClientVectors
 from fedsim.clients.kernels.custom_model_check import summarize_error
 from fedsim.clients.kernels.graphs.capture import GraphStream
-from fedsim.clients.kernels.graphs.hooks import SlotHooks, describe_hooks
-from fedsim.clients.kernels.graphs.rehearsal import NotReplayableError, rehearse
+from fedsim.clients.kernels.graphs.hooks import SlotHooks
+from fedsim.clients.kernels.graphs.rehearsal import DIFFERS, REPLAY_DIFFERS, NotReplayableError, rehearse
 from fedsim.clients.kernels.graphs.watch import Watch
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.clients.kernels.sequential import LossAndGradients, SequentialKernel
 from fedsim.clients.kernels.stacked_parameters import StackedClientParameters, find_unused_tensors
 from fedsim.clients.kernels.step_hooks.checks import is_interruption
 from fedsim.clients.kernels.step_hooks.models import ModuleModel
+from fedsim.clients.kernels.step_hooks.replayed_step import describe_hooks, describe_varying_read
 from fedsim.clients.kernels.step_hooks.runner import LaneHooks
 from fedsim.clients.kernels.step_hooks.step import Reports, Step
 from fedsim.models.modules import random_generators, torch_private
@@ -178,9 +179,9 @@ class Slot(SequentialKernel):
             with watch.watching(key) if watch.steps_to_watch else nullcontext():
                 result = eager()
             if hooks is not None and hooks.varying_reads:
-                raise NotReplayableError(f"a hook reads step.{hooks.varying_reads[0]}, which changes between steps")
+                raise NotReplayableError(describe_varying_read(hooks.varying_reads[0]))
             if replayed is not None and not _agree(replayed, self._flatten(result)):
-                raise NotReplayableError("a replay has given another result than the eager step")
+                raise NotReplayableError(REPLAY_DIFFERS)
         except NotReplayableError as error:
             watch.obstacle = str(error)
         return eager() if result is None else result
@@ -238,9 +239,9 @@ class Slot(SequentialKernel):
             with self._restoring_model():
                 operations = rehearse(step, self._list_tensors())
             if known.setdefault(kind, operations) != operations:
-                raise NotReplayableError("its operations differ between two steps, or between two copies of the model")
+                raise NotReplayableError(DIFFERS)
         if hooks is not None and hooks.varying_reads:
-            raise NotReplayableError(f"a hook reads step.{hooks.varying_reads[0]}, which changes between steps")
+            raise NotReplayableError(describe_varying_read(hooks.varying_reads[0]))
 
     def _list_tensors(self) -> list[Tensor]:
         buffers = [] if self._module_buffers is None else self._module_buffers.list_tensors()

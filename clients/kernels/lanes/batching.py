@@ -38,7 +38,7 @@ from fedsim.clients.kernels.lanes.dense_layers import DenseStepper
 from fedsim.clients.kernels.lanes.joined_loss import build_joined_stepper, detect_simd_width
 from fedsim.clients.kernels.lanes.joining_check import is_joining_exact
 from fedsim.clients.kernels.lanes.kernel import LaneKernel
-from fedsim.clients.kernels.native.kernel import NativeKernel
+from fedsim.clients.kernels.native.kernel import LaneRequest, NativeKernel
 from fedsim.clients.kernels.optimizer_step_settings import OptimizerStepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import NO_ADJUSTMENTS, TrainingAdjustments
@@ -78,6 +78,10 @@ class Lane:
     def adjustments(self) -> TrainingAdjustments:
         """The strategy's changes to the local training of these clients, such as a drift correction."""
         return NO_ADJUSTMENTS if self.build_adjustments is None else self.build_adjustments(self.clients)
+
+    def build_request(self) -> LaneRequest:
+        adjustments = self.adjustments
+        return LaneRequest(self.params if adjustments.start is None else adjustments.start, self.clients, adjustments)
 
     def train_separately(self, adjustments: TrainingAdjustments) -> LaneResult:
         """Train this group of clients on its own, without joining it with other groups, and return the updates."""
@@ -291,7 +295,7 @@ class LazyLaneTrainingResults:
 
 def can_join_lanes(kernel: Kernel) -> bool:
     """Return whether the lanes of a kernel can be joined without changing their results."""
-    return kernel.trains_in_one_call() if isinstance(kernel, NativeKernel) else _can_stack_lanes(kernel)
+    return kernel.gains_from_joining() if isinstance(kernel, NativeKernel) else _can_stack_lanes(kernel)
 
 
 def _can_stack_lanes(kernel: Kernel) -> bool:
@@ -377,6 +381,13 @@ def _train_native_lanes(
     parts = [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
     # After an error the lanes train alone, so that it is raised for the lane that has caused it.
     with suppress(Exception):
+        if kernel.has_replayed() and all(lane.round == lanes[0].round for lane in lanes):
+            requests = [lane.build_request() for lane in lanes]
+            can_join = all(kernel.trains_as_cohort(request.adjustments) for request in requests)
+            if can_join and (results := kernel.train_cohort(requests, lanes[0].round, pool)):
+                return list(
+                    map(Lane.make_updates_relative_to_global, lanes, results, (r.adjustments for r in requests))
+                )
         if (adjustments := _join_adjustments(lanes)) is not None and kernel.trains_in_one_call(adjustments):
             params = lanes[0].params
             if params.ndim > 1 or any(lane.params is not params for lane in lanes):

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -78,6 +79,14 @@ class Workspace:
     def hooked_networks(self) -> HookedNetworks:
         return HookedNetworks(self.plan, self.runner)
 
+    def copy(self) -> Workspace:
+        """Return a workspace for a client with hooks that trains at the same time."""
+        other = copy(self)
+        other.network = Network(self.plan.program)
+        other.weights = self.plan.program.allocate_vector()
+        other.hooked_networks = self.hooked_networks.copy()
+        return other
+
 
 @dataclass
 class Lane:
@@ -90,7 +99,6 @@ class Lane:
     slots: Floats
     earlier_steps: Tensor | None
     hooks: LaneHooks | None = None
-    networks: HookedNetworks | None = None
 
 
 class Client:
@@ -129,9 +137,28 @@ class Client:
         np.copyto(weights, self.start)
         self._load(weights)
         loss = self._train_in_library() if self._stays_in_library else self._train_step_by_step()
-        with np.errstate(all="ignore"):
-            np.subtract(weights, self.start, out=delta)
+        self.write_update(delta)
         return loss
+
+    def begin_steps(self, hooks: LaneHooks) -> Iterator[Step]:
+        """Load the client, and return its steps. The caller computes each one's gradient, and calls `finish_step`."""
+        assert hooks.changes_gradients
+        np.copyto(self._space.weights, self.start)
+        self._load(self._space.weights)
+        return cast("Iterator[Step]", self._begin_hooked_steps(hooks)) if self._sizes else iter(())
+
+    def finish_step(self, number: int, gradient: Floats) -> None:
+        if len(gradient):
+            settings = self._lane.settings.for_local_step(number)
+            self._apply_gradient(settings, gradient, self._is_fused, self.model.unused)
+
+    def list_changing_vectors(self) -> list[Floats]:
+        """Return what computing a gradient changes if the library takes the step at once."""
+        return [self._space.weights, self._lane.slots[self._row]] if self.model.descends else []
+
+    def write_update(self, delta: Floats) -> None:
+        with np.errstate(all="ignore"):
+            np.subtract(self._space.weights, self.start, out=delta)
 
     def _load(self, weights: Floats) -> None:
         self._network.load(weights, self.statistics)
@@ -158,14 +185,18 @@ class Client:
         if not self._sizes:
             return 0.0
         if lane.hooks is not None:
-            # Any hook but one on the loss may ask for a gradient.
-            if is_fused and not (lane.hooks.gradient_hooks or lane.hooks.batch_hooks):
-                self._model.take_steps_itself(self._describe_sgd(), lane.settings.frozen, lane.settings.private)
-            return self._take_steps(self._run_batch_hooks(lane.hooks), is_fused)
+            return self._take_steps(self._begin_hooked_steps(lane.hooks), is_fused)
         if space.dataset is None:
             return self._take_steps((Batch.from_tensors(x, y) for x, y in self._load_batches()), is_fused)
         batches = (Batch(self._examples, k * self._stride, size) for k, size in enumerate(self._sizes))
         return self._take_steps(batches, is_fused)
+
+    def _begin_hooked_steps(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
+        settings = self._lane.settings
+        # Any hook but one on the loss may ask for a gradient.
+        if self._is_fused and not (hooks.gradient_hooks or hooks.batch_hooks):
+            self.model.take_steps_itself(self._describe_sgd(), settings.frozen, settings.private)
+        return self._run_batch_hooks(hooks)
 
     def _describe_sgd(self) -> Sgd:
         lane = self._lane
@@ -192,15 +223,14 @@ class Client:
         return self._space.runner.loss.compute_batch_mean
 
     @cached_property
-    def _model(self) -> DirectModel:
-        assert self._lane.networks is not None
-        return DirectModel(
-            self._lane.networks, self._lane.hooks, torch.from_numpy(self._space.weights), self.statistics
-        )
+    def model(self) -> DirectModel:
+        """The model as hooks use it."""
+        space = self._space
+        return DirectModel(space.hooked_networks, self._lane.hooks, torch.from_numpy(space.weights), self.statistics)
 
     def _run_batch_hooks(self, hooks: LaneHooks) -> Iterator[Batch | Step]:
         """Yield each step's batch, or the hooks' own step if they change the gradient."""
-        model = self._model
+        model = self.model
         positions = self._lane.batches.positions[self._row]
         parts = [slice(k * self._stride, k * self._stride + size) for k, size in enumerate(self._sizes)]
         if self._space.dataset is not None and self._augment is None:
@@ -229,9 +259,7 @@ class Client:
             loss = self._call_on_step(settings, differentiate)
             if loss is None:
                 loss, gradient = differentiate(self._space.weights)
-                self._apply_gradient(
-                    settings, gradient, is_fused, self._model.unused if isinstance(batch, Step) else ()
-                )
+                self._apply_gradient(settings, gradient, is_fused, self.model.unused if isinstance(batch, Step) else ())
             total += loss
         return total
 
@@ -243,7 +271,7 @@ class Client:
     def _differentiate(self, batch: Batch | Step, number: int, weights: Floats) -> tuple[float, Floats]:
         if isinstance(batch, Step):
             assert self._lane.hooks is not None
-            with nullcontext() if weights is self._space.weights else self._model.holding(torch.from_numpy(weights)):
+            with nullcontext() if weights is self._space.weights else self.model.holding(torch.from_numpy(weights)):
                 loss, flat = self._lane.hooks.compute_gradient(batch)
             return loss.item(), as_floats(flat.numpy())
         gradient = self._network.gradient

@@ -9,7 +9,7 @@ A model that stays the same for the round, such as the global one, runs once on 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from math import isfinite
@@ -31,10 +31,9 @@ _MAX_KEPT_FLOATS = 1 << 21
 _NO_GRADIENT = torch.empty(0)
 
 
-class _Weights(NamedTuple):
+class Weights(NamedTuple):
     """One vector of parameters, with a leaf for each way in which a loss can depend on it."""
 
-    array: Floats
     body: Tensor
     read: Tensor
     head: dict[int, Tensor]
@@ -46,6 +45,8 @@ class DirectModel(NativeModel):
     Attributes
     ----------
     examples : those of all steps, if they are known.
+    own_params : the client's weights, which each step changes in place.
+    descends : whether `differentiate` may take the SGD step.
     replays_head : whether a backward pass goes from the output to the features in PyTorch.
     """
 
@@ -57,13 +58,13 @@ class DirectModel(NativeModel):
         self._part = slice(0)
         self._x: Tensor | None = None
         self._x_bytes = b""
-        self._own = self._params
-        self._descends = False
+        self.own_params = self._params
+        self.descends = False
         self._has_user_hooks = not all(m.is_built_in for m in lane.batch_hooks + lane.loss_hooks + lane.gradient_hooks)
         self._has_user_loss = self._runner.loss.is_custom or not all(m.is_built_in for m in lane.loss_hooks)
         if self._training is not None:
             self._training.whole.restrict()
-        self._weights: _Weights | None = None
+        self._weights: Weights | None = None
         self._leaves: list[Tensor] = []
         self._features: list[Tensor] = []
         self._kept: dict[tuple[int, ...], tuple[list[bytes], list[Floats]]] = {}
@@ -80,7 +81,7 @@ class DirectModel(NativeModel):
 
     def take_steps_itself(self, sgd: Sgd, frozen: Collection[int], private: Collection[int]) -> None:
         """Let `differentiate` take the SGD step with `rate` where it can. It then returns an empty gradient."""
-        self._descends = True
+        self.descends = True
         if self._training is not None:
             self._training.whole.use_optimizer(sgd)
             self._training.whole.restrict(frozen, private)
@@ -99,8 +100,7 @@ class DirectModel(NativeModel):
             return super().predict(x)
         if self._has_user_loss and not passes.can_replay_head:
             return super().predict(x)
-        passes.whole.load(weights.array, self._statistics)
-        results = self._leaves = [result.requires_grad_() for result in passes.whole.forward_tensor(x)]
+        results = self._leaves = [result.requires_grad_() for result in self.run_own_pass(weights.body, x)]
         if not self._has_user_loss:
             return passes.describe(results)
         # A hook may change these in place, which a leaf forbids.
@@ -109,21 +109,28 @@ class DirectModel(NativeModel):
         output = _Head.apply(self, passes, *inputs) if self._features else results[0].clone()  # type: ignore[no-untyped-call]
         return passes.describe([output, *self._features])
 
-    def _make_leaves(self, params: Tensor) -> _Weights:
+    def run_own_pass(self, params: Tensor, x: Tensor) -> list[Tensor]:
+        """Return the output and the features. The activations stay for `finish_gradient`."""
+        assert self._training is not None
+        self._training.whole.load(params.detach().numpy(), self._statistics)
+        return self._training.whole.forward_tensor(x)
+
+    def _make_leaves(self, params: Tensor) -> Weights:
         head = {} if self._training is None else self._training.view_head(params)
-        return _Weights(
-            array=params.detach().numpy(),
+        return Weights(
             body=params.detach().requires_grad_(),
             read=params.detach().requires_grad_(),
             head={k: weight.requires_grad_() for k, weight in head.items()},
         )
 
     @cached_property
-    def _own_weights(self) -> _Weights:
-        return self._make_leaves(self._own)
+    def _own_weights(self) -> Weights:
+        return self._make_leaves(self.own_params)
 
     def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
-        weights = self._weights = self._own_weights if self._params is self._own else self._make_leaves(self._params)
+        weights = self._weights = (
+            self._own_weights if self._params is self.own_params else self._make_leaves(self._params)
+        )
         self._leaves = []
         self._features = []
         try:
@@ -134,16 +141,16 @@ class DirectModel(NativeModel):
         # Whatever watches the features' gradient must also see the part that comes through the head.
         self.replays_head = any(z.retains_grad or torch_private.has_gradient_hooks(z) for z in self._features)
         leaves = [weights.body, weights.read, *weights.head.values(), *self._leaves]
-        body, read, *others = torch_private.compute_gradients(loss, leaves)
+        gradients = torch_private.compute_gradients(loss, leaves)
         self.replays_head = True
-        head = dict(zip(weights.head, others, strict=False))
-        return self._finish_gradient(others[len(head) :], body, read, head), extra
+        return self.finish_gradient(gradients), extra
 
-    def _finish_gradient(
-        self, errors: list[Tensor | None], body: Tensor | None, read: Tensor | None, head: dict[int, Tensor | None]
-    ) -> Tensor:
-        """Return the flat gradient, given those at the results of the step's own pass and at the `_Weights`."""
+    def finish_gradient(self, gradients: Sequence[Tensor | None]) -> Tensor:
+        """Return the flat gradient, given those at the `Weights` and then at the results of the step's own pass."""
         passes = self._training
+        body, read, *others = gradients
+        head = dict(zip(() if passes is None else passes.head_parts, others, strict=False))
+        errors = others[len(head) :]
         uses_output = bool(errors) and errors[0] is not None
         uses_pass = any(error is not None for error in errors)
         self.unused = ()
@@ -152,7 +159,7 @@ class DirectModel(NativeModel):
             indices = range(len(self._plan.program.sizes))
             self.unused = [k for k in indices if (head[k] is None if k in head else not uses_body)]
         is_only_pass = uses_output and all(part is None for part in (body, read, *head.values()))
-        if passes is not None and self._descends and is_only_pass and self._are_finite(errors):
+        if passes is not None and self.descends and is_only_pass and self._are_finite(errors):
             passes.whole.backward_and_descend(errors, self.rate)
             return _NO_GRADIENT
         # The library writes nothing for frozen parameters.
@@ -176,18 +183,28 @@ class DirectModel(NativeModel):
         passes = self._frozen
         if passes is None or not self.accepts(x):
             return super().predict_frozen(params, x, buffers)
-        if x is self._x and self.examples is not None and self._take_snapshot(x) == self._x_bytes:
+        return passes.describe(self.run_frozen_pass(params, x, buffers))
+
+    def run_frozen_pass(
+        self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor], *, may_have_changed: bool = True
+    ) -> list[Tensor]:
+        """Return the output and the features. `may_have_changed` says that a hook can have written to an argument."""
+        passes = self._frozen
+        assert passes is not None
+        is_batch = x is self._x and not (may_have_changed and self._take_snapshot(x) != self._x_bytes)
+        if is_batch and self.examples is not None:
             tensors = (params, *buffers.values())
             key = tuple(map(Tensor.data_ptr, tensors))
             if key not in self._kept and all(map(self._lane.holds, tensors)) and self._can_keep(passes):
                 self._load_frozen(passes, params, buffers)
                 results = passes.whole.forward(*self._distinct[0].split(passes.whole.pass_limit))
                 self._kept[key] = list(map(self._take_snapshot, tensors)), [result.numpy() for result in results]
-            if key in self._kept and self._kept[key][0] == list(map(self._take_snapshot, tensors)):
+            kept = self._kept.get(key)
+            if kept is not None and not (may_have_changed and kept[0] != list(map(self._take_snapshot, tensors))):
                 rows = self._distinct[1][self._part]
-                return passes.describe([copy_to_aligned_tensor(table.take(rows, 0)) for table in self._kept[key][1]])
+                return [copy_to_aligned_tensor(table.take(rows, 0)) for table in kept[1]]
         self._load_frozen(passes, params, buffers)
-        return passes.describe(passes.whole.forward_tensor(x))
+        return passes.whole.forward_tensor(x)
 
     @cached_property
     def _distinct(self) -> tuple[Batch, Integers]:
@@ -218,7 +235,7 @@ class _Head(torch.autograd.Function):
         ctx.model = model
         ctx.passes = passes
         ctx.save_for_backward(*inputs)
-        return copy_to_aligned_tensor(output.detach().numpy())
+        return output.detach().clone()
 
     @staticmethod
     def backward(ctx: Any, error: Tensor) -> tuple[Tensor | None, ...]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
+from copy import copy
 from typing import TypeVar
 
 import numpy as np
@@ -43,6 +44,13 @@ class HookedNetworks:
         with suppress(UnsupportedError), evaluation_mode([runner.module]):
             self._tables[False] = trace_table(runner.module, plan.program.table.input_shape)
         self._passes: dict[tuple[frozenset[str | None], bool], Passes | None] = {}
+
+    def copy(self) -> HookedNetworks:
+        """Return networks with memory of their own, without tracing the module again."""
+        other = copy(self)
+        other.whole = Network(self.plan.program)
+        other._passes = {}
+        return other
 
     def get_passes(self, feature_layers: frozenset[str | None], *, training: bool) -> Passes | None:
         """Return the passes for a mode, or None if the module must run them."""
@@ -130,11 +138,14 @@ class NativeModel(LibraryModel):
     def differentiate(self, objective: Callable[[StepModel], tuple[Tensor, Extra]]) -> tuple[Tensor, Extra]:
         """As `StepModel.differentiate`."""
 
-    def differentiate_task(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
-        # The library's own cross-entropy would round differently than it does beside a hook on the loss.
+    def can_differentiate_task(self, x: Tensor, y: Tensor) -> bool:
         has_labels = type(y) is Tensor and y.ndim == 1 and y.dtype == torch.int64
-        if not (self._has_plain_loss and has_labels and self.accepts(x)):
+        return self._has_plain_loss and has_labels and self.accepts(x)
+
+    def differentiate_task(self, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:
+        if not self.can_differentiate_task(x, y):
             return None
+        # The library's own cross-entropy would round differently than it does beside a hook on the loss.
         network = self._whole
         network.load(self._params.numpy(), self._statistics)
         network.restrict()

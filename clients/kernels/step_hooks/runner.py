@@ -78,7 +78,7 @@ class LaneHooks(LaneInputs):
         used = positions[: batch[0].shape[0]]
         step = self.step_type(self, row, number, lr, *batch, used, get_model, known_is_last=is_last)
         if self.batch_hooks:
-            self._seed_generators(step, "batch hooks")
+            self.seed_generators(step, "batch hooks")
             step.run_batch_hooks(self.batch_hooks)
             self.add_reports([row], {name: value[None] for name, value in step.reports.items()})
         return step
@@ -89,7 +89,7 @@ class LaneHooks(LaneInputs):
             return None
         return rng.derive_rng_key(self.runner.seed, purpose, step.round, step.client, step.number)
 
-    def _seed_generators(self, step: Step, purpose: str) -> None:
+    def seed_generators(self, step: Step, purpose: str) -> None:
         if (key := self.derive_key(step, purpose)) is not None:
             random_generators.seed_global_generators(key, self.runner.device)
 
@@ -103,7 +103,7 @@ class LaneHooks(LaneInputs):
 
     def _run_pass(self, step: Step, compute: Callable[[Step], Result]) -> Result:
         # This is the key with which `SequentialKernel` seeds a module, so hooks change no dropout mask.
-        self._seed_generators(step, "draws")
+        self.seed_generators(step, "draws")
         step = step.copy_with(reports={})
         result = compute(step)
         assert isinstance(step.row, int)
