@@ -105,6 +105,7 @@ def _get_address(tensor: Tensor) -> int:
 
 
 def flatten_arguments(values: Sequence[Any]) -> Iterator[Any]:
+    """Yield an operation's arguments, with the entries of a list in its place."""
     for value in values:
         if isinstance(value, list | tuple):
             yield from value

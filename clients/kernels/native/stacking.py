@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from fedsim.clients.kernels.native.tape import Operation, Value, copy_like
+from fedsim.clients.kernels.native.tape import Operation, Value, copy_like, view_memory
 from fedsim.clients.kernels.step_hooks.checks import is_interruption
 
 aten = torch.ops.aten
@@ -71,7 +71,7 @@ def keeps_bits(form: Stacked, operation: Operation, examples: Mapping[Value, Ten
     def draw(value: Value) -> list[Tensor]:
         rows = [copy_like(examples[value], examples[value]) for _ in range(count)]
         for row in rows if rows[0].is_floating_point() else ():
-            _view_memory(row).uniform_(-3, 0.5, generator=generator)
+            view_memory(row).uniform_(-3, 0.5, generator=generator)
         return rows
 
     trials = ceil(_TRIAL_RESULTS / (count * results[0].numel()))
@@ -79,6 +79,7 @@ def keeps_bits(form: Stacked, operation: Operation, examples: Mapping[Value, Ten
 
 
 def has_same_bits(one: Tensor, other: Tensor) -> bool:
+    """Unlike `torch.equal`, compare the types, NaN and the sign of zero too."""
     if one.dtype != other.dtype or one.shape != other.shape:
         return False
     return _read_bytes(one) == _read_bytes(other)
@@ -128,13 +129,8 @@ def _list_strides(tensor: Tensor) -> list[int]:
     return [stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if size > 1]
 
 
-def _view_memory(tensor: Tensor) -> Tensor:
-    extent = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    return tensor.as_strided((extent,), (1,))
-
-
 def _stack_with_strides(rows: list[Tensor]) -> Tensor:
-    memory = torch.stack([_view_memory(row) for row in rows])
+    memory = torch.stack([view_memory(row) for row in rows])
     return memory.as_strided((len(rows), *rows[0].shape), (memory.shape[1], *rows[0].stride()))
 
 
@@ -170,9 +166,11 @@ def _stack_elementwise(operation: Operation, examples: Mapping[Value, Tensor]) -
         return None
     if not types <= {torch.float32, torch.float64, torch.int64}:
         return None
-    function = partial(getattr(aten, name), **operation.options)
-    if not operation.operator.overloadpacket.__name__.endswith("_"):
-        function = operation.function  # type: ignore[assignment]
+    # The form that writes to no tensor has the same name of the overload.
+    overload = str(operation.operator).rpartition(".")[2]
+    if not hasattr(getattr(aten, name), overload):
+        return None
+    function = partial(getattr(getattr(aten, name), overload), **operation.options)
     ndim = examples[operation.results[0]].ndim
     padded = [
         (position, (slice(None), *[None] * (ndim - examples[value].ndim)))

@@ -24,15 +24,16 @@ READS_VALUE = "the step reads a tensor's values in Python, as `.item()` or a bra
 _READERS = {
     *("numpy", "tolist", "item", "data_ptr", "untyped_storage", "storage", "apply_", "map_", "map2_"),
     *("__array__", "__dlpack__", "__reduce_ex__", "__deepcopy__", "__repr__", "__format__"),
+    *("__bool__", "__int__", "__index__", "__float__"),
 }
-"""The methods of a tensor that reach its values without an operation."""
+"""The methods of a tensor that may reach its values without an operation."""
 _READ_ONLY_SHAPES = {
     *("empty_like", "zeros_like", "ones_like", "full_like"),
     *("new_empty", "new_empty_strided", "new_zeros", "new_ones", "new_full"),
 }
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Value:
     """Stands for something that differs between clients or steps."""
 
@@ -76,7 +77,7 @@ class Tape(Recorder):
         self.examples: dict[Value, Tensor] = {}
         self.num_literals = 0
         self.is_paused = False
-        self._values: dict[Hashable, Value] = {}
+        self._values: dict[tuple[Any, ...], Value] = {}
         self._steady: set[Value] = set()
         self._recorded_storages: set[int] = set()
         # The tensors keep their memory from being used again.
@@ -149,7 +150,9 @@ class Tape(Recorder):
         self._check(func, args, kwargs, is_recorded=is_recorded, writes=writes)
         if not is_recorded or name == "detach":
             result = func(*args, **kwargs)
-            if name == "lift_fresh" or not (func.is_view or writes):
+            # `lift_fresh` also wraps a NumPy array, which the hook may keep.
+            is_literal = name == "lift_fresh" and result.untyped_storage().resizable()
+            if is_literal or not (func.is_view or writes):
                 self._own(result)
             return result
         arguments = self._record_arguments(args)
@@ -160,7 +163,7 @@ class Tape(Recorder):
         if writes:
             function = partial(_write_to_copy, function)
             storage = _get_storage(result)
-            self._values = {place: value for place, value in self._values.items() if place[0] != storage}  # type: ignore[index]
+            self._values = {place: value for place, value in self._values.items() if place[0] != storage}
         elif not func.is_view:
             self._own(result)
         elif isinstance(result, Tensor) and _locate(result) in self._values:
@@ -191,9 +194,7 @@ class Tape(Recorder):
     def _own(self, result: Any) -> None:
         for tensor in flatten_arguments([result]):
             if isinstance(tensor, Tensor) and tensor.layout == torch.strided:
-                # What NumPy has allocated may be a hook's lasting array.
-                if self.calls and _locate(tensor) in self._values or tensor.untyped_storage().resizable():
-                    self._own_storages[_get_storage(tensor)] = tensor
+                self._own_storages[_get_storage(tensor)] = tensor
 
     def _add(
         self,
@@ -285,11 +286,17 @@ def copy_like(tensor: Tensor, example: Tensor) -> Tensor:
     """
     if not tensor.numel():
         return tensor.clone()
-    extent = 1 + sum((size - 1) * stride for size, stride in zip(example.shape, example.stride(), strict=True))
+    source = view_memory(tensor)
     offset = example.data_ptr() % ALIGNMENT // example.element_size()
-    memory = tensor.new_empty(offset + extent)
-    memory[offset:] = tensor.as_strided((extent,), (1,))
+    memory = tensor.new_empty(offset + len(source))
+    memory[offset:] = source
     return memory.as_strided(example.shape, example.stride(), offset)
+
+
+def view_memory(tensor: Tensor) -> Tensor:
+    """Return the memory from a tensor's first entry to its last."""
+    extent = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.as_strided((extent,), (1,))
 
 
 def _write_to_copy(function: Callable[..., Tensor], target: Tensor, *arguments: Any) -> Tensor:

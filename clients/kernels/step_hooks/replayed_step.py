@@ -1,4 +1,4 @@
-"""The step that hooks get while a kernel prepares a replay. It tells the inputs that a replay can supply from others."""
+"""The step that hooks get while a kernel prepares a replay. Only some of its inputs can be replayed."""
 
 from __future__ import annotations
 
@@ -44,6 +44,7 @@ def open_inputs(lane: LaneInputs, row: Any, place: Place) -> Step:
 
 
 def describe_varying_read(name: str) -> str:
+    """Return why a hook that reads this property of the step cannot be replayed."""
     return f"a hook reads step.{name}, which changes between steps"
 
 
