@@ -43,6 +43,7 @@ def record_step(step: Step, model: DirectModel) -> Recording:
     tape.add_input("params", attrgetter("own_params"), MODEL, model.own_params)
     recorded_model = object.__new__(_RecordedModel)
     recorded_model.__dict__ = vars(model) | {"tape": tape, "descends": False, "examples": None}
+    vars(recorded_model).pop("_own_weights", None)
     recorded = object.__new__(_RecordedStep)
     recorded.__dict__ = vars(step) | {"tape": tape, "reports": {}, "get_model": lambda: recorded_model}
     outputs: list[Value | Tensor] = []
@@ -87,7 +88,9 @@ class _RecordedModel(DirectModel):
 
     def _make_leaves(self, params: Tensor) -> Weights:
         with self.tape.paused():
-            return super()._make_leaves(params)
+            weights = super()._make_leaves(params)
+            self.tape.forbid(weights.head.values())
+        return weights
 
     def run_own_pass(self, params: Tensor, x: Tensor) -> list[Tensor]:
         results: list[Tensor] = self.tape.call(DirectModel.run_own_pass, self, params, x)

@@ -6,7 +6,7 @@ becomes a write to a copy, so that the values of a tape never change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -82,6 +82,7 @@ class Tape(Recorder):
         self._recorded_storages: set[int] = set()
         # The tensors keep their memory from being used again.
         self._own_storages: dict[int, Tensor] = {}
+        self._forbidden: list[Tensor] = []
 
     def refuse(self, obstacle: str) -> NotReplayableError:
         """Return the error to raise. The obstacle stays even if a hook catches it."""
@@ -126,6 +127,12 @@ class Tape(Recorder):
         with self.paused():
             self.operations.append(tuple(map(self._describe, tensors)))
             return list(self._record_arguments(tensors))
+
+    def forbid(self, tensors: Iterable[Tensor]) -> None:
+        """Refuse any use of tensors that differ between steps, and that a replay does not have."""
+        for tensor in tensors:
+            self._recorded_storages.add(_get_storage(tensor))
+            self._forbidden.append(tensor)
 
     def is_recorded(self, value: Any) -> bool:
         """Whether something is a tensor that depends on the step's inputs."""
