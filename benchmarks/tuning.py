@@ -42,7 +42,6 @@ from fedsim.core import ClientData, NonFiniteError
 from fedsim.engine.experiment import build_experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.features import list_features
-from fedsim.engine.round.pausable_training import drive_run_to_completion
 from fedsim.engine.run.open_backend import create_training_loop
 from fedsim.metrics.events import Evaluated
 from fedsim.scenario import Scenario, from_dict
@@ -122,7 +121,7 @@ def train_curve(scenario: Scenario, data: ClientData, metric: str) -> dict[int, 
     loop.features = tuple(list_features(loop, (), Callbacks()))
     loop.restore(loop.create_initial_state())
     try:
-        drive_run_to_completion(loop.train(scenario.rounds))
+        loop.train(scenario.rounds)
         has_diverged = loop.status == "diverged"
     except NonFiniteError:
         has_diverged = True

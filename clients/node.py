@@ -340,9 +340,10 @@ def collect_lanes_to_train_together(started_tasks: Iterable[PreparedTrainingTask
 
 
 def finish_training_tasks(
-    started_tasks: Iterable[PreparedTrainingTask], results: LazyLaneTrainingResults, first: int = 0
+    started_tasks: Iterable[PreparedTrainingTask], results: LazyLaneTrainingResults
 ) -> Iterator[Reply]:
-    """Yield each node's reply. The results of these nodes' lanes begin at the index `first` of `results`."""
+    """Yield each node's reply. `results` are those of `collect_lanes_to_train_together`."""
+    first = 0
     for started in started_tasks:
         last = first + len(started.batchable_lanes)
         lanes = results.iterate_lanes(range(first, last)) if started.batchable_lanes else None

@@ -163,7 +163,6 @@ def compare(
     out: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
-    lanes: bool = True,
     verbose: bool = False,
     personalization: str | Iterable[str] | None = None,
     metric: str | None = None,
@@ -197,7 +196,6 @@ def compare(
     out: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
-    lanes: bool = True,
     verbose: bool = False,
     personalization: str | Iterable[str] | None = None,
     metric: str | None = None,
@@ -226,7 +224,6 @@ def compare(
     out : the folder for all results. The default is `runs/compare-NAME-HASH`.
     overwrite : whether to repeat the finished runs in `out`.
     parallel : the number of processes. The default is one per core.
-    lanes : whether to train several runs in one batched operation.
     verbose : whether to print a line for each run as it ends. A notebook always shows the study's progress.
     personalization : personalization methods to compare too, as text ("fedper,ditto:proximal_mu=0.1") or a list. The
         baselines `local` (local training only) and `finetune` (FedAvg with fine-tuning) are always added.
@@ -276,7 +273,6 @@ def compare(
             tune=read_tuning_request(scenario, grid, tune_seeds, tune_metric),
             overwrite=overwrite,
             parallel=parallel,
-            lanes=lanes,
             on_result=_print_run if verbose else None,
             progress=progress,
         )
@@ -294,7 +290,6 @@ def explain(
     out: str | os.PathLike[str] | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
-    lanes: bool = True,
     **overrides: Any,
 ) -> Explanation:
     """Measure what the timing of participation, and its inequality, cost each method.
@@ -309,7 +304,7 @@ def explain(
     metric : the score. The default is the task's metric, such as the test accuracy.
     tune : as in `compare`. Each method is tuned on the actual schedule, and keeps those settings.
     out : the folder for all results. The default is `runs/explain-NAME-HASH`.
-    overwrite, parallel, lanes : the execution options, as in `compare`.
+    overwrite, parallel : the execution options, as in `compare`.
     overrides : scenario values, as in `run`.
 
     Returns
@@ -346,7 +341,6 @@ def explain(
             out=None if out is None else os.fspath(out),
             overwrite=overwrite,
             parallel=parallel,
-            lanes=lanes,
             progress=progress,
         )
 
@@ -379,7 +373,6 @@ def sweep(
     *,
     out: str | os.PathLike[str] | None = None,
     parallel: int | None = None,
-    lanes: bool = True,
     overwrite: bool = False,
     target: str | None = None,
     **overrides: Any,
@@ -390,7 +383,7 @@ def sweep(
     ----------
     source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
     out : the folder for all results. The default is `runs/sweep-NAME-HASH`.
-    parallel, lanes, overwrite, target : as in `compare`.
+    parallel, overwrite, target : as in `compare`.
     overrides : scenario values, as in `run`. Other processes cannot import an object that has no source file, such as a
         class defined in a notebook. With such an object, the runs execute one after another in this process.
 
@@ -420,7 +413,6 @@ def sweep(
             to_dotted_overrides(overrides),
             out=folder,
             parallel=parallel,
-            lanes=lanes,
             overwrite=overwrite,
             target=None if target is None else parse_target(target),
         )
@@ -439,7 +431,6 @@ def phase(
     trials: int | None = None,
     out: str | os.PathLike[str] | None = None,
     parallel: int | None = None,
-    lanes: bool = True,
     overwrite: bool = False,
     verbose: bool = False,
     **overrides: Any,
@@ -462,7 +453,7 @@ def phase(
     trials : how many pairs of neighboring cells with different best strategies to check by training. The default is
         all such pairs.
     out : the folder for all results. The default is `runs/phase-NAME-HASH`.
-    parallel, lanes, overwrite : as in `compare`.
+    parallel, overwrite : as in `compare`.
     verbose : whether to print progress.
     overrides : scenario values, as in `run`.
 
@@ -502,7 +493,6 @@ def phase(
             trials=trials,
             out=None if out is None else os.fspath(out),
             parallel=parallel,
-            lanes=lanes,
             overwrite=overwrite,
             on_progress=print if verbose else None,
         )

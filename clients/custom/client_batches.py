@@ -112,7 +112,6 @@ class QuadraticExampleSource:
         self._data = data
         self._device = device
         self.normalized_black_pixel_value: Tensor | None = None
-        self.dataset_key = id(data)
         self.example_counts = data.num_examples
         self.bytes_per_example = 4 * data.centers.shape[1]
 

@@ -46,7 +46,6 @@ class ClientFeatures:
         self.data = data
         self.example_counts = data.num_examples
         self.bytes_per_example = 4 * prod(backbone.feature_shape)
-        self.dataset_key = id(self)
         self.cache = FeatureCache(backbone.head.whole, data.nbytes)
         self._chunk = min(batch_size, MAX_CHUNK)
         self._device = device

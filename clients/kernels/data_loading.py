@@ -100,10 +100,6 @@ class ExampleSource(Protocol):
     def normalized_black_pixel_value(self) -> Tensor | None:
         """The value of a black pixel in each channel after normalization, or None if images are not normalized."""
 
-    @property
-    def dataset_key(self) -> Any:
-        """A hashable value that identifies the dataset, to detect that two runs read the same training data."""
-
     def gather_examples(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return the features and targets of some clients' examples, each with the leading axes (clients, examples).
 
@@ -149,7 +145,6 @@ class CpuExampleSource:
         self.normalized_black_pixel_value: Tensor | None = None
         if isinstance(data, Partitioned) and data.mean is not None and data.std is not None:
             self.normalized_black_pixel_value = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
-        self.dataset_key = id(data)
         self.example_counts = data.num_examples
         self.bytes_per_example = 4 * prod(data.input_shape)
 
@@ -190,7 +185,6 @@ class OnDeviceExampleSource:
         if data.mean is not None and data.std is not None:
             self._statistics = copy_to_tensor(data.mean, device), copy_to_tensor(data.std, device)
             self.normalized_black_pixel_value = -self._statistics[0] / self._statistics[1]
-        self.dataset_key = id(data)
         self._device = device
         self.example_counts = data.num_examples
         self.bytes_per_example = 4 * prod(data.input_shape)

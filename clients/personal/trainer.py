@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from copy import copy, deepcopy
 from dataclasses import replace
 from functools import partial
@@ -16,13 +16,6 @@ import torch
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.device_arrays import CPU, TrainingDevice, get_gpu_tensor, view_array_as_tensor, view_tensor_as_array
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lanes.batching import (
-    ClientsToLanesSplitter,
-    Lane,
-    MultiLaneTrainer,
-    MultiPhaseTrainingKernel,
-    can_join_lanes,
-)
 from fedsim.clients.kernels.step_hooks.checks import PersonalizedHook
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import PersonalizedTrainingLane
@@ -31,7 +24,6 @@ from fedsim.clients.personal.state import PERSONAL_BUFFERS, PRIVATE_TENSORS, Per
 from fedsim.clients.personal.training_phases import (
     PersonalizationPhaseTrainers,
     TrainingPhase,
-    list_row_slices_per_lane,
 )
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer, check_update_clipping
@@ -49,7 +41,7 @@ def find_full_model_trainer(trainer: Trainer) -> Trainer:
     return trainer.full_model_trainer if isinstance(trainer, PersonalTrainer) else trainer
 
 
-class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
+class PersonalTrainer(Trainer):
     """Trains clients with a personalization method, and exposes only the shared parameters to the rest of fedsim.
 
     Model vectors in arguments and results omit the clients' private tensors, unless a method says otherwise. Training
@@ -82,7 +74,6 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         )
         self.layout = self.segments.shared
         self.lane_splitter = None
-        self.batching_key = whole
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
         self._arrays = CPU if self.kernel_choice.kernel in ("custom", "quadratic") else TrainingDevice(self._device)
@@ -111,14 +102,6 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         """
         other = copy(self)
         other.memory = memory
-        # A custom method may combine rows, so its results could depend on which lanes are joined.
-        is_builtin = not isinstance(self.method, PluginConfig)
-        if (
-            is_builtin
-            and self.full_model_trainer.lane_splitter is not None
-            and can_join_lanes(self.full_model_trainer.kernel)
-        ):
-            other.lane_splitter = ClientsToLanesSplitter(other, self.clients_per_call, self.work.clip_update)
         return other
 
     def describe(self) -> str:
@@ -228,34 +211,6 @@ class PersonalTrainer(Trainer, MultiPhaseTrainingKernel):
         padded = self._pad_strategy_vectors_to_full_model(adjustments)
         run = partial(self._phases.train, clients, round, padded, custom_inputs, optimizer_state=optimizer_state)
         return self._run_personalization_method(run, params, self._read_personal_states(clients)[0], round)
-
-    def train_together(
-        self, lanes: Sequence[Lane], lane_adjustments: Sequence[TrainingAdjustments], batcher: MultiLaneTrainer
-    ) -> list[LaneResult]:
-        """Train several groups of clients (lanes) with one call of the personalization method.
-
-        The results are the same as if each group trained separately.
-        """
-        trainers = [cast(PersonalTrainer, lane.kernel) for lane in lanes]
-        states = np.concatenate(
-            [trainer._read_personal_states(lane.clients)[0] for trainer, lane in zip(trainers, lanes, strict=True)]
-        )
-        lane_starts = [
-            lane.params if adjustments.start is None else adjustments.start
-            for lane, adjustments in zip(lanes, lane_adjustments, strict=True)
-        ]
-        starts = lane_starts[0]
-        if any(start is not starts for start in lane_starts):
-            shapes = [(len(lane.clients), self.layout.num_param_and_buffer_elements) for lane in lanes]
-            starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(lane_starts, shapes, strict=True)])
-        run = partial(
-            self._phases.train_together,
-            lanes,
-            [*map(self._pad_strategy_vectors_to_full_model, lane_adjustments)],
-            batcher,
-        )
-        result = self._run_personalization_method(run, starts, states, lanes[0].round)
-        return [result.select_clients(rows) for rows in list_row_slices_per_lane(lanes)]
 
     def _run_personalization_method(
         self, run: Callable[[TrainingPhase], LaneResult], starts: Parameters, states: Rows, round: int

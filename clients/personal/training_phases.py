@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, pairwise
-
-import numpy as np
 
 from fedsim.clients.custom.kernel import CustomTrainingInputs
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.lanes.batching import Lane, MultiLaneTrainer, train_joined_lanes
 from fedsim.clients.kernels.step_hooks.checks import PersonalizedHook
 from fedsim.clients.storage_formats import Rows
 from fedsim.clients.training import Trainer
@@ -119,36 +115,6 @@ class PersonalizationPhaseTrainers:
         trainer = self._get_trainer_for_phase(phase)
         return trainer.train(phase.start, clients, round, optimizer_state, adjustments, custom_inputs)
 
-    def train_together(
-        self,
-        lanes: Sequence[Lane],
-        lane_adjustments: Sequence[TrainingAdjustments],
-        batcher: MultiLaneTrainer,
-        phase: TrainingPhase,
-    ) -> LaneResult:
-        """Run one training phase of a personalization method for several groups of clients in one batch.
-
-        The results are the same as if each group trained separately.
-        """
-        kernel = self._get_trainer_for_phase(phase).kernel
-        parts = []
-        for lane, adjustments, rows in zip(lanes, lane_adjustments, list_row_slices_per_lane(lanes), strict=True):
-            start = phase.start if phase.start.ndim == 1 else phase.start[rows]
-            combined = phase.merge_with_strategy_adjustments(adjustments, rows)
-            parts.append(
-                Lane(kernel, start, lane.clients, lane.round, lane.capacity, _make_constant_adjustments_fn(combined))
-            )
-        results = []
-        for result in train_joined_lanes(parts, batcher):
-            if isinstance(result, Exception):
-                raise result
-            results.append(result)
-        fields = zip(
-            *((part.clients, part.deltas, part.losses, part.steps, part.examples) for part in results), strict=True
-        )
-        clients, deltas, losses, steps, examples = map(np.concatenate, fields)
-        return LaneResult(clients, deltas, losses, steps, examples)
-
     def _get_trainer_for_phase(self, phase: TrainingPhase) -> Trainer:
         key = phase.is_copy, phase.epochs, phase.steps, phase.batches
         if key not in self._trainers:
@@ -160,12 +126,3 @@ class PersonalizationPhaseTrainers:
                 self._full_model_trainer if usual else self._full_model_trainer.with_training_settings(work, seed)
             )
         return self._trainers[key]
-
-
-def list_row_slices_per_lane(lanes: Sequence[Lane]) -> list[slice]:
-    """Return the slice of rows that each group of clients (lane) occupies when the groups are concatenated."""
-    return [slice(*ends) for ends in pairwise((0, *accumulate(len(lane.clients) for lane in lanes)))]
-
-
-def _make_constant_adjustments_fn(adjustments: TrainingAdjustments) -> Callable[[Ids], TrainingAdjustments]:
-    return lambda _: adjustments

@@ -46,14 +46,10 @@ class PendingTrainingTasks:
 
 @dataclass(frozen=True)
 class CollectedReplies:
-    """The replies to a round's training tasks, and the seconds that each host (worker process) spent on them.
-
-    If the clients of several runs trained in one batch, `seconds` is this run's share of the training time.
-    """
+    """The replies to a round's training tasks, and the seconds that each host (worker process) spent on them."""
 
     replies: Sequence[Message | Reply] = ()
     host_seconds: Mapping[str, float] = field(default_factory=dict)
-    seconds: float | None = None
 
 
 def cast_replies_to_flower_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
@@ -129,8 +125,6 @@ class NodeGrid(FlowerGridWithFixedNodes):
         """Where the hosts compute: `cpu` or `cuda`."""
         self.has_lost_state = False
         """Whether a host was lost with its clients' state, and the nodes have not been restored yet."""
-        self.predicted_memory: Mapping[int, int] = {}
-        """The predicted memory use of the run in bytes, keyed by the `id` of the object that holds the memory."""
         self.host_seconds: dict[str, float] = {}
         self.nodes_run_by_host: dict[str, list[int]] = {}
         self._sent: dict[str, Message] = {}

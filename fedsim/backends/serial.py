@@ -12,7 +12,7 @@ from fedsim.backends.grid import CollectedReplies, NodeGrid, PendingTrainingTask
 from fedsim.backends.host import HostSettings, PublishedModels
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.whole_round import finish_whole_round
-from fedsim.clients.node import PreparedTrainingTask, collect_lanes_to_train_together
+from fedsim.clients.node import collect_lanes_to_train_together
 from fedsim.core import ClientData
 from fedsim.core.sum_memory import allocating_sums
 from fedsim.core.vector_pool import VectorPool
@@ -38,19 +38,12 @@ class SerialGrid(NodeGrid):
         """Store a round's training tasks. The clients train only when `collect` is called."""
         return PendingTrainingTasks(tasks=work) if isinstance(work, Mapping) else super().send_training_tasks(work)
 
-    def prepare_tasks_for_batching(self, sent: PendingTrainingTasks) -> list[PreparedTrainingTask]:
-        """Prepare a round's pending training tasks, without training their clients yet.
-
-        This lets the caller train the clients of several runs together in one batch.
-        """
-        return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
-
     def collect(self, sent: PendingTrainingTasks) -> CollectedReplies:
         """Train the clients of the tasks from `send_training_tasks`, and return the replies with the training time."""
         if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
-        started = self.prepare_tasks_for_batching(sent)
+        started = [self.host.nodes[node].begin_task(task) for node, task in sent.tasks.items()]
         lanes = self.host.lane_batcher.train(collect_lanes_to_train_together(started))
         with allocating_sums(self._pool.take):
             replies = finish_whole_round(started, lanes)

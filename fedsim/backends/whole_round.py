@@ -10,10 +10,8 @@ from fedsim.core import Reply
 from fedsim.core.reply_sums import add_sums_on_arrival, list_sums_to_add_on_arrival
 
 
-def finish_whole_round(
-    started: Sequence[PreparedTrainingTask], results: LazyLaneTrainingResults, first: int = 0
-) -> list[Reply]:
-    """Return the replies to all tasks of a round, which are in node order. See `finish_training_tasks`."""
+def finish_whole_round(started: Sequence[PreparedTrainingTask], results: LazyLaneTrainingResults) -> list[Reply]:
+    """Return the replies to all tasks of a round, which are in node order."""
     if not started:
         return []
     node = started[0].node
@@ -21,6 +19,4 @@ def finish_whole_round(
     names = list_sums_to_add_on_arrival(tasks, node.trainer.layout.size, on_gpu=node.device.is_gpu)
     for one in started:
         one.unfinished_sums = names
-    return add_sums_on_arrival(
-        finish_training_tasks(started, results, first), names, stay_on_gpu=started[0].has_server_on_gpu
-    )
+    return add_sums_on_arrival(finish_training_tasks(started, results), names, stay_on_gpu=started[0].has_server_on_gpu)

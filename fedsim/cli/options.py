@@ -51,9 +51,6 @@ TargetOption = Annotated[
 ParallelOption = Annotated[
     int | None, typer.Option(min=1, metavar="K", help="The number of worker processes. Default: one per core.")
 ]
-LanesOption = Annotated[
-    bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
-]
 OverwriteStudyOption = Annotated[
     bool, typer.Option("--overwrite", help="Train all runs again instead of reusing the finished runs in --out.")
 ]

@@ -121,7 +121,6 @@ def phase(
     trials: int | None = None,
     out: str | Path | None = None,
     parallel: int | None = None,
-    lanes: bool = True,
     overwrite: bool = False,
     signals: StopSignals | None = None,
     on_progress: ProgressCallback | None = None,
@@ -139,7 +138,7 @@ def phase(
     updates : how many updates are averaged before the error is measured. None means the run's number of rounds.
     probes : how many times bias and variance are estimated during each run.
     trials : the maximum number of predictions to test by training. None tests all.
-    out, parallel, lanes, overwrite, signals, on_progress : the execution options, as in `compare`.
+    out, parallel, overwrite, signals, on_progress : the execution options, as in `compare`.
 
     Raises
     ------
@@ -166,7 +165,7 @@ def phase(
         for seed in seeds
     ]
     with lock_study_folder(out, f"phase-{slugify(scenario.name)}", plan) as folder:
-        runner = StudyRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), on_progress)
+        runner = StudyRunner(folder, parallel, overwrite, signals or get_stop_signals(), on_progress)
         results = _run_stage(runner, plan, "trajectories")
         tags = dict(zip(rules, build_strategy_labels(list(rules.values())), strict=True))
         cells = []

@@ -211,7 +211,6 @@ def sweep(
     *,
     out: str | Path | None = None,
     parallel: int | None = None,
-    lanes: bool = True,
     overwrite: bool = False,
     signals: StopSignals | None = None,
     on_result: Callable[[SweepRun], None] | None = None,
@@ -252,7 +251,7 @@ def sweep(
     points: list[SweepRun] = []
     with lock_study_folder(out, f"sweep-{slugify(scenario.name)}", plan) as folder:
         signals = signals or get_stop_signals()
-        runner = StudyRunner(folder, parallel, lanes, overwrite, signals, on_progress, allow_in_process=False)
+        runner = StudyRunner(folder, parallel, overwrite, signals, on_progress, allow_in_process=False)
         try:
             with suppress(StopIteration):
                 while True:

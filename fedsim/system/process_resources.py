@@ -70,11 +70,6 @@ def get_open_file_limit(default: int) -> int:
     return default if soft == resource.RLIM_INFINITY else soft
 
 
-def count_unused_descriptors() -> int:
-    """Return how many more files this process may open."""
-    return get_open_file_limit(sys.maxsize) - int(psutil.Process().num_fds())
-
-
 def read_memory_ulimits() -> dict[str, int]:
     """Return this process's memory limits in bytes, under the keys `ulimit -v` and `ulimit -d` if they are set."""
     kinds = {"ulimit -v": resource.RLIMIT_AS, "ulimit -d": resource.RLIMIT_DATA}

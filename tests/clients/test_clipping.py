@@ -89,7 +89,7 @@ def test_only_a_tight_bound_changes_the_result(tmp_path: Path) -> None:
 
 def test_joined_lanes_are_clipped_like_separate_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = fedsim.run(CLIPPED, out=tmp_path / "shared")
-    monkeypatch.setattr("fedsim.clients.kernels.lanes.batching.can_join_lanes", lambda kernel: False)
+    monkeypatch.setattr("fedsim.clients.kernels.native.kernel.NativeKernel.gains_from_joining", lambda kernel: False)
     assert sha(fedsim.run(CLIPPED, out=tmp_path / "alone")) == sha(shared)
 
 

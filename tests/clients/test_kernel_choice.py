@@ -10,7 +10,6 @@ from torch import nn
 from torch.nn import functional
 
 from fedsim.clients.kernels.kernel_selection import MIN_CPU_VMAP_CLIENTS
-from fedsim.clients.kernels.lanes.batching import can_join_lanes
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalTrainingConfig
 from fedsim.core.client_hooks import TrainingAdjustments
@@ -148,8 +147,3 @@ def test_plain_sgd_changes_each_layer_only_after_its_backward_pass(has_shift):
         one.kernel.train(one.create_initial_model(), EVERYONE, 1, None, adjustments).deltas for one in (dense, plain)
     )
     np.testing.assert_allclose(found, expected, atol=1e-6)
-
-
-@pytest.mark.parametrize(("activation", "is_joined"), [(nn.ReLU, True), (nn.Sigmoid, False)])
-def test_lanes_are_joined_only_if_the_activation_rounds_alike_in_any_position(activation, is_joined):
-    assert can_join_lanes(build(mlp(activation=activation)).kernel) == is_joined

@@ -151,9 +151,7 @@ def run_disturbed_study(lab, spare, marks, is_announced):
 
     (marks / "slow").touch()
     threading.Thread(target=disturb, daemon=True).start()
-    outcomes = [
-        point.outcome for point in sweep(scenario, out="study", lanes=False, on_progress=messages.append).points
-    ]
+    outcomes = [point.outcome for point in sweep(scenario, out="study", on_progress=messages.append).points]
     errors = [outcome.error for outcome in outcomes]
     assert errors == ["", ""], (errors, messages, [record.getMessage() for record in warnings])
     return SimpleNamespace(

@@ -174,9 +174,7 @@ def test_default_study_folder_does_not_depend_on_input_content(folder: Path) -> 
 
 
 def test_input_change_during_study_fails_later_runs(folder: Path) -> None:
-    found = compare(
-        fedsim.api.read("s.yaml", {}), seeds=2, out="many", lanes=False, on_result=lambda entry: write_inputs(folder, 1)
-    )
+    found = compare(fedsim.api.read("s.yaml", {}), seeds=2, out="many", on_result=lambda entry: write_inputs(folder, 1))
     assert [entry.outcome.exit_code for entry in found.entries] == [0, 2]
     assert "d.npz: sha256 was" in found.entries[1].outcome.error
     assert "since this run was planned" in found.entries[1].outcome.error

@@ -92,7 +92,7 @@ def test_nodes_batched_together_equal_separate_nodes(
     work = {"local_steps": 3, "batch_size": 16, "schedule": {"kind": "power", "exponent": 0.5, "by": "step"}}
     scenario = {**SCENARIO, "client": {**work, **option}, "rounds": 3}
     shared = fedsim.run(scenario, out=tmp_path / "shared")
-    monkeypatch.setattr("fedsim.clients.kernels.lanes.batching.can_join_lanes", lambda kernel: False)
+    monkeypatch.setattr("fedsim.clients.kernels.native.kernel.NativeKernel.gains_from_joining", lambda kernel: False)
     assert sha(fedsim.run(scenario, out=tmp_path / "alone")) == sha(shared)
 
 

@@ -1,4 +1,4 @@
-"""A run saves its state whenever a signal arrives, whether it runs alone or in a batch with other runs."""
+"""A run saves its state whenever a signal arrives."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from multiprocessing.connection import Connection
@@ -17,13 +17,11 @@ from typing import Any, cast
 
 import pytest
 
-from fedsim.analysis.run_result import RunResult
 from fedsim.backends.processes.hosts import WorkerProcessPool
 from fedsim.backends.worker_pool_grid import WorkerPoolGrid
 from fedsim.core.run_files import CHECKPOINT_FOLDER
 from fedsim.engine.checkpoint.storage import list_checkpoints
-from fedsim.engine.round import pausable_training
-from fedsim.engine.round.pausable_training import Suspendable
+from fedsim.engine.round import loop
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run import session
 from fedsim.engine.run.run import execute_run, open_new_run, resume
@@ -31,8 +29,6 @@ from fedsim.engine.run.session import RunSession
 from fedsim.run_folder import writer
 from fedsim.run_folder.formats.summary import read_summary
 from fedsim.scenario import from_dict
-from fedsim.study.execution import batched_runs
-from fedsim.study.execution.lanes import execute_runs_in_shared_batches
 from fedsim.study.execution.run_execution import SequentialScenarioRunner
 from fedsim.system.signals import Stopped, get_stop_signals
 from tests.engine.matrix import full_except
@@ -48,7 +44,6 @@ SCENARIO: dict[str, Any] = {
     "engine": {"kind": "serial", "nodes": 1},
 }
 ON_HOSTS = ["engine.kind=processes", "engine.hosts=2"]
-Runs = Mapping[int, Suspendable[RunResult]]
 
 
 class SignalInjector:
@@ -66,54 +61,26 @@ class SignalInjector:
                 signal.raise_signal(signal.SIGINT)
 
 
-@pytest.mark.parametrize(
-    ("drive", "file", "runs"),
-    [
-        pytest.param(
-            lambda generators: pausable_training.drive_run_to_completion(generators[0]),
-            pausable_training.__file__,
-            1,
-            id="alone",
-        ),
-        pytest.param(
-            lambda generators: execute_runs_in_shared_batches(generators, lambda *_: None),
-            batched_runs.__file__,
-            2,
-            id="together",
-            marks=pytest.mark.full,
-        ),
-    ],
-)
-def test_signal_at_any_point_of_run_loop_saves_checkpoint(
-    drive: Callable[[Runs], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.slow
+def test_signal_at_any_point_of_run_loop_saves_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ready, scenario = RunSession._check_folder, from_dict(SCENARIO)
 
     def watched(self: RunSession, round: int) -> None:
-        if self.folder.path.name == str(runs - 1):  # When the last run is in round 2, all runs have finished one.
-            sys.setprofile(injector if round in (2, 3) else None)
+        sys.setprofile(injector if round == 2 else None)
         ready(self, round)
 
     monkeypatch.setattr(RunSession, "_check_folder", watched)
     for number in count(1):
-        injector, folders = SignalInjector(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
-        generators = {
-            run: SequentialScenarioRunner(get_stop_signals()).run_pausing_each_round(scenario, folder)
-            for run, folder in enumerate(folders)
-        }
+        injector, folder = SignalInjector(loop.__file__, number), tmp_path / str(number)
         try:
-            drive(generators)
+            SequentialScenarioRunner(get_stop_signals()).run(scenario, folder)
         except Stopped:
-            ends = [
-                (read_summary(one).get("status"), bool(list_checkpoints(one / CHECKPOINT_FOLDER))) for one in folders
-            ]
-            assert ends == [("interrupted", True)] * runs, injector.place
+            assert read_summary(folder).get("status") == "interrupted", injector.place
+            assert list_checkpoints(folder / CHECKPOINT_FOLDER), injector.place
         else:
             break
         finally:
             sys.setprofile(None)
-            for generator in generators.values():
-                generator.close()  # An abandoned run keeps its handlers, and the next signal would end this process.
     assert injector.place is None, "a signal was ignored"
     assert number > 1
 

@@ -1,19 +1,15 @@
-"""Studies on a GPU: one worker runs all runs, and it batches them if they need not be deterministic."""
+"""Studies on a GPU: one worker runs all runs."""
 
 import json
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.kernels.reference_check import KernelCorrectnessCheck
 from fedsim.scenario import from_dict
 from fedsim.study.execution import workers
-from fedsim.study.execution.lanes import group_runs_for_batching
 from fedsim.study.execution.run_execution import PlannedRun
-from tests.gpu import simulated_cuda
-from tests.gpu.scenarios import parameters, run, scenario
+from tests.gpu.scenarios import run, scenario
 
 STRATEGIES = ["fedavg", "fedstale", "scaffold"]
 UNEVEN = {"local_steps": None, "local_epochs": 1, "batch_size": 64}
@@ -42,32 +38,6 @@ def test_a_study_with_device_auto_is_planned_like_one_with_cuda(kind):
         for seed in (1, 2)
     ]
     assert [one.scenario.engine.kind for one in planned] == ["serial"] * 2
-    assert group_runs_for_batching([one.scenario for one in planned], 1).groups == ((0,), (1,))
-
-
-@pytest.mark.simulated
-@pytest.mark.parametrize(
-    ("client", "saving"),
-    [(None, 4), pytest.param(UNEVEN, 1, marks=pytest.mark.full)],
-    ids=["equal batches", "uneven batches"],
-)
-@pytest.mark.usefixtures("quick_studies")
-def test_nondeterministic_runs_are_batched(client, saving, monkeypatch):
-    # The runs stay in this process, with its counters.
-    monkeypatch.setattr(workers, "list_python_objects", lambda scenario: True)
-    # The check of each run's kernel has products too.
-    monkeypatch.setattr(KernelCorrectnessCheck, "find_mismatch_with_pytorch", lambda *_: None)
-    products = []
-    for out, deterministic in (("exact", True), ("batched", False)):
-        simulated_cuda.reset()
-        products.append(
-            (compare(out, {"kind": "serial", "deterministic": deterministic}, client), simulated_cuda.operations())
-        )
-    (exact, separate), (batched, together) = products
-    # Joining only the two nodes of each run would save half. Lanes whose batches are padded differently stay apart.
-    assert together["bmm"] < separate["bmm"] / saving
-    for one, other in zip(exact, batched, strict=True):
-        np.testing.assert_allclose(parameters(one), parameters(other), atol=1e-5)
 
 
 @pytest.mark.full

@@ -7,8 +7,6 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.clients.kernels.lanes.batching import LazyLaneTrainingResults
-from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
 from tests.clients.fakes import full_except
 from tests.faults.victim import run_with_kills
@@ -28,28 +26,6 @@ CASES = {
 
 def on_engine(scenario, engine):
     return scenario | {"engine": {"nodes": 2, **engine}}
-
-
-@pytest.mark.parametrize("method", full_except([name for name in METHODS if name != "fedbn"], "fedper", "lg", "ditto"))
-def test_joined_lanes_of_several_nodes_equal_separate_lanes(method, tmp_path, monkeypatch):
-    client = {"local_steps": None, "local_epochs": 1, "batch_size": 100}
-    strategy = {"name": {"fedper": "scaffold", "lg": "fedawe", "fedrep": "fisher"}.get(method, "fedavg")}
-    scenario = digits(method, client, strategy=strategy, engine={"kind": "serial", "nodes": 3})
-    joined, train_together = [], PersonalTrainer.train_together
-
-    def record(*args):
-        joined.append(train_together(*args))
-        return joined[-1]
-
-    monkeypatch.setattr(PersonalTrainer, "train_together", record)
-    together = run_file(tmp_path, scenario)
-    assert len(joined) == 2  # Round 2 has only one node.
-    monkeypatch.setattr(
-        LazyLaneTrainingResults,
-        "_train_next_lanes",
-        lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].adjustments)},
-    )
-    assert_identical_models(together, run_file(tmp_path, scenario))
 
 
 @pytest.mark.parametrize("name", full_except(CASES, "local in every round"))

@@ -108,7 +108,7 @@ def test_other_test_labels_change_no_choice(searched, study):
 
 @pytest.mark.slow
 def test_many_processes_choose_the_same(searched, study):
-    assert fedsim.compare(study, seeds=1, parallel=3, lanes=False).tuning == searched.tuning
+    assert fedsim.compare(study, seeds=1, parallel=3).tuning == searched.tuning
 
 
 @pytest.mark.ray

@@ -105,7 +105,7 @@ def test_cluster_study_equals_a_local_one(
         on_progress=messages.append,
     )
     assert sum(text.startswith("data.test_per_client") for text in caplog.messages) == 2
-    assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", messages[0])
+    assert re.fullmatch(rf"12 runs, one after the other.*{re.escape(cluster)}", messages[0])
     assert [point.outcome.status for point in there.points if point.outcome] == ["completed"] * 8 + ["diverged"] * 4
     assert read_results(tmp_path / "there") == read_results(tmp_path / "here")
     with Store(tmp_path / "fedsim.db", create=False) as store:
@@ -131,8 +131,7 @@ def test_cluster_study_equals_a_local_one(
 def test_run_that_kills_its_process_does_not_fail_the_others(
     cluster: str, scenario: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatch, "MAX_GROUP_ATTEMPTS", 1)
-    monkeypatch.setattr(dispatch, "MAX_RUN_ATTEMPTS", 1)
+    monkeypatch.setattr(dispatch, "MAX_RUN_ATTEMPTS", 2)
     scenario |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"strategy.kills_process": [False, True]}}
     messages: list[str] = []
     found = sweep(scenario, out=tmp_path / "there", parallel=1, on_progress=messages.append)
@@ -170,7 +169,7 @@ def test_interrupted_cluster_study_saves_and_resumes_its_runs(
     assert all(1 <= one["rounds"] < 40 for one in saved)
     again = sweep(scenario, out=tmp_path / "there")
     assert [point.outcome.status for point in again.points if point.outcome] == ["completed"] * 2
-    assert {point.outcome.summary["run"] for point in again.points if point.outcome} == {one["run"] for one in saved}
+    assert {point.outcome.summary["run"] for point in again.points if point.outcome} > {one["run"] for one in saved}
     alone = fedsim.run(
         {k: v for k, v in scenario.items() if k not in ("engine", "sweep")} | {"seed": 1}, out=tmp_path / "one"
     )

@@ -70,7 +70,7 @@ def read_tuning():
     [
         (SINGULAR, (), "singular matrix"),
         (NON_FINITE, (), "not finite"),
-        ("kill(99)", ("--parallel", "2", "--no-lanes"), "SIGKILL"),
+        ("kill(99)", ("--parallel", "2"), "SIGKILL"),
     ],
 )
 def test_a_failed_trial_ranks_last_and_is_named_once(compare, fault, options, cause):
@@ -83,7 +83,7 @@ def test_a_failed_trial_ranks_last_and_is_named_once(compare, fault, options, ca
 
 
 def test_a_worker_that_is_killed_once_costs_no_trial(compare):
-    assert compare("kill(1)", "--parallel", "2", "--no-lanes")[0] == 0
+    assert compare("kill(1)", "--parallel", "2")[0] == 0
     assert Path("kills").exists()
     assert not any("failure" in trial for trial in read_tuning()["tried"])
 

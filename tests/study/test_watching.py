@@ -38,7 +38,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 def run_study(on_result=None, methods=("fedavg", "fedvarp"), **changes):
     scenario = load_scenario_with_strategies(SCENARIO | changes, methods, [])
-    return compare(scenario, seeds=1, out="study", parallel=1, lanes=False, on_result=on_result)
+    return compare(scenario, seeds=1, out="study", parallel=1, on_result=on_result)
 
 
 def read_board():

@@ -194,7 +194,7 @@ def test_a_resumed_run_and_other_processes_have_identical_results(case: dict[str
 
 @pytest.mark.usefixtures("quick_studies")
 def test_compressed_runs_of_a_study_equal_single_runs(tmp_path: Path) -> None:
-    """The runs of a study that train in one batch are bitwise identical to single runs."""
+    """The runs of a study are bitwise identical to single runs."""
     strategies = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedstale"}]
     scenario = {**DIGITS, **CASES["randk-ef14"], "compare": strategies}
     together = fedsim.compare(scenario, seeds=[5], out=tmp_path / "study")

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from itertools import groupby
 
 import torch
 from torch import Tensor
@@ -32,7 +31,6 @@ class Update:
 
     stacked: StackedClientParameters
     settings: OptimizerStepSettings
-    rates: Sequence[float]
     gradients: dict[int, Tensor]
 
     def add(self, index: int, gradient: Tensor) -> None:
@@ -55,13 +53,7 @@ class Update:
     def _descend(self, subtract: Callable[..., None], index: int, *factors: Tensor) -> None:
         weight = self.stacked.weights[index]
         tensors = weight, *factors, *self.stacked.shift[index : index + 1]
-        if not self.rates:
-            subtract(self.settings.rate, self.settings.decay, *tensors)
-            return
-        # Each rate needs a product of its own, because scaling an operand instead would round differently.
-        rates, sizes = zip(*((rate, len([*same])) for rate, same in groupby(self.rates[: len(weight)])), strict=True)
-        for rate, *parts in zip(rates, *(tensor.split_with_sizes(sizes) for tensor in tensors), strict=True):
-            subtract(rate, self.settings.decay, *parts)
+        subtract(self.settings.rate, self.settings.decay, *tensors)
 
 
 def _subtract(rate: float, decay: float, weight: Tensor, gradient: Tensor, shift: Tensor | None = None) -> None:
@@ -158,15 +150,11 @@ Layer = Linear | Activation | LayerNorm
 
 @dataclass(frozen=True)
 class DenseStepper:
-    """Takes one local step for several clients. `layers` leave the last bias, `output_bias`, to the loss.
-
-    With `rates`, each client has its own learning rate for plain SGD, so that the trials of a search can share a batch.
-    """
+    """Takes one local step for several clients. `layers` leave the last bias, `output_bias`, to the loss."""
 
     layers: tuple[Layer, ...]
     output_bias: int
     loss: Loss
-    rates: Sequence[float] = ()
 
     name = "dense"
 
@@ -186,7 +174,7 @@ class DenseStepper:
             passes.append(backward)
         bias = stacked.weights[self.output_bias]
         losses, error = self.loss.compute_loss_and_gradient(x, bias, batch.y, batch.example_weights)
-        step = Update(stacked, update, self.rates, {})
+        step = Update(stacked, update, {})
         step.add(self.output_bias, error.sum(1))
         while passes:
             error = passes.pop()(error, step)
@@ -194,10 +182,10 @@ class DenseStepper:
         return losses
 
 
-def build_mlp_stepper(layout: Layout, loss: Loss, rates: Sequence[float] = ()) -> DenseStepper:
+def build_mlp_stepper(layout: Layout, loss: Loss) -> DenseStepper:
     """Return the step of linear layers with biases and ReLU between them."""
     output_bias = len(layout.shapes) - 1
-    return DenseStepper(_list_mlp_layers(output_bias), output_bias, loss, rates)
+    return DenseStepper(_list_mlp_layers(output_bias), output_bias, loss)
 
 
 @cache

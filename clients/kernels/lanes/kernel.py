@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import cached_property
 from typing import Protocol
 
 import numpy as np
@@ -14,7 +13,7 @@ from torch import Tensor
 
 from fedsim.clients.augment import TrainingImageAugmenter
 from fedsim.clients.batches import Batches, draw_lane_batches
-from fedsim.clients.device_arrays import Array, view_array_as_tensor, view_tensor_as_array
+from fedsim.clients.device_arrays import Array, view_tensor_as_array
 from fedsim.clients.kernels import data_loading
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.data_loading import (
@@ -98,33 +97,19 @@ class LaneKernel:
         batches = draw_lane_batches(
             self.work, self.seed, round, clients, self.source.example_counts[clients], adjustments
         )
-        return self.train_on_batches(self.source, batches, params, clients, round, optimizer_state, adjustments)
-
-    @cached_property
-    def minibatch_sampling_settings(self) -> LocalTrainingConfig:
-        """The local training settings that determine the mini-batches.
-
-        Runs with the same values of these settings can share their batches.
-        """
-        return replace(self.work, lr=0.0, lr_decay=1.0, schedule=None, momentum=0.0, weight_decay=0.0, proximal_mu=0.0)
+        return self.train_on_batches(batches, params, clients, round, optimizer_state, adjustments)
 
     def train_on_batches(
         self,
-        source: ExampleSource,
         batches: Batches,
-        params: Parameters | Tensor,
+        params: Parameters,
         clients: Ids,
         round: int,
         optimizer_state: npt.NDArray[np.float32] | None = None,
         adjustments: TrainingAdjustments = NO_ADJUSTMENTS,
         stepper: BatchedTrainingStepper | None = None,
-        out: npt.NDArray[np.float32] | None = None,
     ) -> LaneResult:
-        """Train a group of clients together on mini-batches that are already drawn, and return their updates.
-
-        The examples are read from `source`, using the client IDs in `clients`. To avoid an allocation, pass an array
-        for the updates as `out`. This array must be on the training device, and may be the starting models `params`.
-        """
+        """Train a group of clients together on mini-batches that are already drawn, and return their updates."""
         steps = batches.steps
         order = batches.client_order_by_step_count
         update = self.step_settings.for_round(round, adjustments)
@@ -140,7 +125,7 @@ class LaneKernel:
                 )
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
             for number, batch in enumerate(
-                self._iterate_local_steps(source, clients, batches, order, batches.round), 1
+                self._iterate_local_steps(self.source, clients, batches, order, batches.round), 1
             ):
                 count = batch.x.shape[0]
                 active = (
@@ -148,7 +133,7 @@ class LaneKernel:
                 )  # Finished clients are last.
                 step_losses = take_step(active, batch, update.for_local_step(number))
                 (losses if active is stacked else losses[:count]).add_(step_losses)
-            rows = self._deltas.get_rows(len(clients)) if out is None else view_array_as_tensor(out)
+            rows = self._deltas.get_rows(len(clients))
             deltas, slots = self._extract_client_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
         original_order = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(

@@ -166,7 +166,7 @@ class StatefulLaneKernel:
             stepper.buffers = [self.module_buffers.decode(k, rows[:, part]) for k, part in self._locate_buffers()]
         with random_generators.restoring_generators(lanes.device):
             result = lanes.train_on_batches(
-                lanes.source, batches, params[..., :size], clients, round, optimizer_state, adjustments, stepper
+                batches, params[..., :size], clients, round, optimizer_state, adjustments, stepper
             )
         if rows is None or self.module_buffers is None:
             return result

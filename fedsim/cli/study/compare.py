@@ -13,7 +13,6 @@ import typer
 from fedsim.cli.options import (
     ComparedSeedsOption,
     DeviceOption,
-    LanesOption,
     OverwriteStudyOption,
     ParallelOption,
     ScenarioArgument,
@@ -83,7 +82,6 @@ def compare(
         int, typer.Option(min=1, metavar="K", help="Average final values over the last K evaluations.")
     ] = 1,
     parallel: ParallelOption = None,
-    lanes: LanesOption = True,
     overwrite: OverwriteStudyOption = False,
     set_: SetOption = None,
     quiet: Annotated[
@@ -172,7 +170,6 @@ def compare(
             tune=read_tuning_request(loaded, tune, tune_seeds, tune_metric),
             overwrite=overwrite,
             parallel=parallel,
-            lanes=lanes,
             on_result=print_run_result if details and not quiet else None,
             on_progress=None if quiet else line.print_above,
             progress=progress,

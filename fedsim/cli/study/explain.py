@@ -11,7 +11,6 @@ import typer
 from fedsim.cli.options import (
     ComparedSeedsOption,
     DeviceOption,
-    LanesOption,
     OverwriteStudyOption,
     ParallelOption,
     ScenarioArgument,
@@ -47,7 +46,6 @@ def explain(
     ] = 1,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/explain-NAME-HASH.")] = None,
     parallel: ParallelOption = None,
-    lanes: LanesOption = True,
     overwrite: OverwriteStudyOption = False,
     set_: SetOption = None,
     quiet: Annotated[
@@ -89,7 +87,6 @@ def explain(
             out=out,
             overwrite=overwrite,
             parallel=parallel,
-            lanes=lanes,
             on_progress=None if quiet else line.print_above,
             progress=progress,
         )

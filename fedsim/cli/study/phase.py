@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.options import LanesOption, OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
+from fedsim.cli.options import OverwriteStudyOption, ParallelOption, SeedsOption, SetOption
 from fedsim.cli.study.progress import end_study, exit_on_interrupt_signal, hide_scenario_warnings, print_failed_runs
 
 
@@ -47,7 +47,6 @@ def phase(
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/phase-NAME-HASH.")] = None,
     parallel: ParallelOption = None,
-    lanes: LanesOption = True,
     overwrite: OverwriteStudyOption = False,
     set_: SetOption = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the map.")] = False,
@@ -85,7 +84,6 @@ def phase(
             trials=trials,
             out=out,
             parallel=parallel,
-            lanes=lanes,
             overwrite=overwrite,
             on_progress=None if quiet else partial(typer.echo, err=True),
         )

@@ -12,7 +12,6 @@ import typer
 
 from fedsim.cli.options import (
     DeviceOption,
-    LanesOption,
     OverwriteStudyOption,
     ParallelOption,
     SetOption,
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
 def sweep(
     scenario: Annotated[Path, typer.Argument(help="The scenario file, with a `sweep:` block.")],
     parallel: ParallelOption = None,
-    lanes: LanesOption = True,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/sweep-NAME-HASH.")] = None,
     overwrite: OverwriteStudyOption = False,
     set_: SetOption = None,
@@ -66,7 +64,6 @@ def sweep(
             collect_scenario_overrides(set_, device),
             out=out,
             parallel=parallel,
-            lanes=lanes,
             overwrite=overwrite,
             target=None if target is None else parse_target(target),
             on_result=None if quiet else _print_run_result,

@@ -34,7 +34,6 @@ from fedsim.data.table import Table
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.feature import RoundFeature, RoundRecord, RunState
-from fedsim.engine.round.pausable_training import PendingRound, Suspendable
 from fedsim.engine.round.plugin_metrics import PluginMetrics
 from fedsim.metrics.class_scores import CLASSES
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
@@ -151,11 +150,8 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     _state: RunState[ProgressT] | None = None
     _evaluations: list[tuple[int, PendingEvaluation, dict[str, float]]] = field(default_factory=list)
 
-    def train(self, rounds: int, until: int | None = None) -> Suspendable[None]:
-        """Run up to round `rounds`, unless a feature ends the run. `until` is an earlier round after which to pause.
-
-        This generator yields in each round while the clients train, and the caller sends it their replies.
-        """
+    def train(self, rounds: int, until: int | None = None) -> None:
+        """Run up to round `rounds`, unless a feature ends the run. `until` is an earlier round after which to pause."""
         if self.progress.round == 0:  # A resumed run has already reported round 0.
             self._begin_evaluation(0, wait=True)
         while self._may_continue(rounds) and self.progress.round < (rounds if until is None else until):
@@ -170,10 +166,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
             self.on_phase("send", round)
             sent = self.call_and_record_duration("send_s", self.grid.send_training_tasks, work)
             self.on_phase("collect", round)
-            start = perf_counter()
-            # The caller trains the clients now, possibly in one batch with those of other runs.
-            replies = yield PendingRound(self.grid, sent)
-            self.round_timings["collect_s"] = perf_counter() - start if replies.seconds is None else replies.seconds
+            replies = self.call_and_record_duration("collect_s", self.grid.collect, sent)
             self.on_phase("step", round)
             # The step, the record and the checkpoint happen together or not at all.
             with self.signals.defer_signals():

@@ -105,7 +105,6 @@ def open_training_backend(
             check_cluster_ram_capacity(experiment, state_estimate, grid.hosts.list_machines())
         report_idle_gpus(experiment, grid, notice or ignore_status_message)
         grid.choice_reason = reason
-        grid.predicted_memory = footprint
         with using_idle_cores(count_cores_of_local_hosts(grid)), open_server_device(experiment) as device:
             grid.server_device = device
             yield grid

@@ -36,7 +36,6 @@ from fedsim.engine.experiment.client_evaluation import ServerModels
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.features import list_features
 from fedsim.engine.round.loop import AnyRoundLoop, noop_round_phase_callback
-from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.round.selection import RunSelection
 from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run.client_models import write_client_models
@@ -200,13 +199,6 @@ class RunSession:
 
     def run(self) -> Summary:
         """Train a run to its last round and return its summary. If the run fails, write summary.json before raising."""
-        return drive_run_to_completion(self.run_as_pausable_generator())
-
-    def run_as_pausable_generator(self) -> Suspendable[Summary]:
-        """Train a run as a generator that pauses in each round until it is sent the clients' replies.
-
-        This lets the caller train the clients of several runs in one batch.
-        """
         self.outputs.begin(self.experiment, self.inherited_events, self.last_restored_round)
         data = self.experiment.data
         status = "failed"
@@ -229,7 +221,7 @@ class RunSession:
             try:
                 # The inner `handling` turns a plain `KeyboardInterrupt` into `Stopped`, which is caught below.
                 with self.signals.install_handlers(), gpu.translate_gpu_errors():
-                    status = yield from self._open_backend_and_train(shutdown)
+                    status = self._open_backend_and_train(shutdown)
             except Stopped as stop:
                 status = "interrupted"
                 error = stop
@@ -290,7 +282,7 @@ class RunSession:
         self.experiment = replace(self.experiment, scenario=self.scenario)
         self.outputs.write_metadata(self.experiment)
 
-    def _open_backend_and_train(self, shutdown: ExitStack) -> Suspendable[str]:
+    def _open_backend_and_train(self, shutdown: ExitStack) -> str:
         """Start the workers, run the training rounds, and return the run's status, such as "completed".
 
         After the last round, Ctrl-C and SIGTERM are postponed so that the results can be written. They take effect
@@ -336,7 +328,7 @@ class RunSession:
             log.info("training: %s", self.engine_description.get("training"))
             self.startup_s = time.perf_counter() - self.start_time
             try:
-                yield from self._train_with_rollback(loop)
+                self._train_with_rollback(loop)
                 with suppress(FedsimError):  # The results are complete without a host that is lost now.
                     self.engine_description["training"] = grid.describe_training()
                 # Shutting down hosts takes a while, and a signal could save nothing more.
@@ -384,7 +376,7 @@ class RunSession:
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         return bool(every and last % every and last % self.scenario.evaluate.every == 0)
 
-    def _train_with_rollback(self, loop: AnyRoundLoop) -> Suspendable[None]:
+    def _train_with_rollback(self, loop: AnyRoundLoop) -> None:
         """Run the training rounds and fetch the final models, recovering from worker failures.
 
         If a worker fails and its clients' state is lost, training restarts from the latest checkpoint.
@@ -395,7 +387,7 @@ class RunSession:
                 if last_failure_round >= 0:  # Inside the `try`, because another host may be lost during the restore.
                     loop.grid.replace_lost_hosts()
                     self._restore_training_state(loop, self.restored_checkpoint, discard_later=True)
-                yield from loop.train(self.scenario.rounds, self.stop_after_round)
+                loop.train(self.scenario.rounds, self.stop_after_round)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save_checkpoint()
                 self.results = loop.collect_final_models()

@@ -161,7 +161,7 @@ def check_method_runs(run: PlannedRun, signals: StopSignals) -> float | None:
 
     short = replace(run.scenario, rounds=_CHECKED_ROUNDS, metrics=MetricsConfig(), checkpoint=None)
     with TemporaryDirectory(prefix="fedsim-") as folder:
-        runner = StudyRunner(Path(folder), 1, lanes=False, overwrite=False, signals=signals, on_progress=None)
+        runner = StudyRunner(Path(folder), 1, overwrite=False, signals=signals, on_progress=None)
         (result,) = runner.run([replace(run, scenario=short)], lambda *_: None, lambda *_: None)
         if result.status == "failed":
             message = f"--add {run.entry}: {result.error}"

@@ -307,7 +307,7 @@ def reproduce(
         # A copy from another study has no known commit.
         copies = not added and record is None
         runner = StudyRunner(
-            folder, parallel, True, overwrite, signals, on_progress, copies, preload=REPORT_LIBRARIES, journal=journal
+            folder, parallel, overwrite, signals, on_progress, copies, preload=REPORT_LIBRARIES, journal=journal
         )
         with journal.progress.reporting():
             comparisons = run_comparison(study, runner, card.last, card.metrics, on_result)

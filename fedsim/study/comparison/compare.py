@@ -131,7 +131,6 @@ def compare(
     tune: HyperparameterTuningOptions | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
-    lanes: bool = True,
     signals: StopSignals | None = None,
     on_result: RunCallback | None = None,
     on_progress: Callable[[str], None] | None = None,
@@ -139,7 +138,7 @@ def compare(
 ) -> Comparison | ComparisonGrid:
     """Run the strategies under `compare:` with the same client availability, and write tables and figures.
 
-    The results are bitwise identical for all values of `parallel` and `lanes`.
+    The results are bitwise identical for all values of `parallel`.
 
     Parameters
     ----------
@@ -155,7 +154,6 @@ def compare(
         `tune:`. Its `validation:` then applies only to tuning.
     overwrite : whether to repeat runs that already finished in `out` or in another study.
     parallel : the number of worker processes. The default uses up to all cores.
-    lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
     on_result, on_progress : callbacks for each finished run and for progress messages.
     progress : shows the phase, the methods' best trials and the remaining time.
@@ -187,7 +185,6 @@ def compare(
         runner = StudyRunner(
             folder,
             parallel,
-            lanes,
             overwrite,
             signals,
             on_progress,

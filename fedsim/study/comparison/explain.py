@@ -47,7 +47,6 @@ def explain(
     out: str | Path | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
-    lanes: bool = True,
     on_progress: Callable[[str], None] | None = None,
     progress: StudyProgress | None = None,
 ) -> Explanation:
@@ -70,7 +69,7 @@ def explain(
         target = parse_target(study_target) if study_target else None
         study = replace(study, metric=study_metric or None, target=target, baseline=_find_baseline(folder, study))
         runner = StudyRunner(
-            folder, parallel, lanes, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
+            folder, parallel, overwrite, get_stop_signals(), on_progress, copies=True, progress=progress
         )
         # A run that ends on a lucky score would beat shuffles that end wherever they happen to be.
         study = replace(study, parts=[replace(part, stops_on_scores=False) for part in study.parts])

@@ -24,7 +24,6 @@ from fedsim.core.config.input_files import (
 from fedsim.core.config.serialization import serialize_config_value
 from fedsim.core.file_formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.core.run_files import LOCK_FILE, METADATA_FILE, SPOOL_FILE
-from fedsim.engine.round.pausable_training import Suspendable, drive_run_to_completion
 from fedsim.engine.run.data_hash import DataHasher, Digests, has_unhashed_data
 from fedsim.engine.run.node_count import choose_node_count
 from fedsim.metrics.output_paths import find_folder_of_original
@@ -60,7 +59,7 @@ from fedsim.study.execution.run_sources import SourceCheck, describe_imports
 from fedsim.study.execution.run_warnings import (
     UNCOUNTED,
     RunWarning,
-    attribute_steps,
+    attribute_warnings,
     count_warnings,
     keep_warnings,
     repeat_data_warnings,
@@ -89,7 +88,8 @@ if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
     from fedsim.engine.run.run import Run
-    from fedsim.system.signals import StopSignals
+    from fedsim.system.garbage_collection import free_finished_runs
+from fedsim.system.signals import StopSignals
 
 log = logging.getLogger(__name__)
 
@@ -503,6 +503,28 @@ class SequentialScenarioRunner:
             repeat_warnings(self._data_warnings)
         return self._data[1]
 
+    def run_job(self, job: ExecutableRun, on_phase: Callable[[str, int], None] | None = None) -> RunResult:
+        """Execute one run of a study. An unexpected exception is printed, and the run is reported as failed.
+
+        `on_phase` is as for `execute_run`.
+        """
+        self._hasher.passes.update(job.passes)
+        free_finished_runs()
+        try:
+            with attribute_warnings((job.final_folder or job.folder).name):
+                return self.run(
+                    job.scenario,
+                    job.folder,
+                    overwrite=job.overwrite,
+                    inputs=job.inputs,
+                    final_folder=job.final_folder,
+                    on_phase=on_phase,
+                )
+        except Exception as error:
+            traceback.print_exc()
+            message = f"{type(error).__name__}: {error}"
+            return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, message)
+
     def run(
         self,
         scenario: Scenario,
@@ -510,6 +532,8 @@ class SequentialScenarioRunner:
         *,
         overwrite: bool = False,
         inputs: Sequence[HashedInputFile] | None = None,
+        final_folder: Path | None = None,
+        on_phase: Callable[[str, int], None] | None = None,
     ) -> RunResult:
         """Run a scenario, and save its results in `folder`.
 
@@ -519,44 +543,9 @@ class SequentialScenarioRunner:
         A `FedsimError` is reported in the result instead of being raised. Only an interrupt, such as Ctrl-C,
         propagates.
         """
-        return drive_run_to_completion(
-            self.run_pausing_each_round(scenario, folder, overwrite=overwrite, inputs=inputs)
-        )
-
-    def run_job(self, job: ExecutableRun) -> Suspendable[RunResult]:
-        """Execute one run of a study, as a generator that pauses before each round's local training.
-
-        The pauses let the caller train the clients of several runs in one batch. If an unexpected exception occurs, its
-        traceback is printed and the run is reported as failed.
-        """
-        self._hasher.passes.update(job.passes)
-        steps = self.run_pausing_each_round(
-            job.scenario,
-            job.folder,
-            overwrite=job.overwrite,
-            inputs=job.inputs,
-            final_folder=job.final_folder,
-        )
-        try:
-            return (yield from attribute_steps((job.final_folder or job.folder).name, steps))
-        except Exception as error:
-            traceback.print_exc()
-            message = f"{type(error).__name__}: {error}"
-            return RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, message)
-
-    def run_pausing_each_round(
-        self,
-        scenario: Scenario,
-        folder: Path,
-        *,
-        overwrite: bool = False,
-        inputs: Sequence[HashedInputFile] | None = None,
-        final_folder: Path | None = None,
-    ) -> Suspendable[RunResult]:
-        """Run a scenario as a generator that pauses before each round's training, so that runs can be batched."""
         try:
             hashed_inputs = hash_input_files(scenario) if inputs is None else inputs
-            run = yield from self._run(scenario, folder, overwrite, hashed_inputs, final_folder)
+            run = self._run(scenario, folder, overwrite, hashed_inputs, final_folder, on_phase)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
                 self._close_ray_session()  # The next run opens a new session.
@@ -574,7 +563,8 @@ class SequentialScenarioRunner:
         overwrite: bool,
         inputs: Sequence[HashedInputFile],
         final_folder: Path | None,
-    ) -> Suspendable[Run]:
+        on_phase: Callable[[str, int], None] | None,
+    ) -> Run:
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
         remember_passwords(scenario)
@@ -588,6 +578,8 @@ class SequentialScenarioRunner:
             "ray": self._get_ray_session(scenario),
             "destination": final_folder,
         }
+        if on_phase is not None:
+            common["on_phase"] = on_phase
         exists = has_scenario(folder)
         if exists and not overwrite and _saved_run_used_same_python_plugins(folder, scenario):
             try:
@@ -598,7 +590,7 @@ class SequentialScenarioRunner:
                     if isinstance(existing, Run):
                         return existing
                     existing.data_warnings = self._data_texts
-                    return Run.from_session(existing, (yield from existing.run_as_pausable_generator()))
+                    return Run.from_session(existing, existing.run())
             except NewerFormatError:
                 raise
             except (NoCheckpointError, ScenarioError):
@@ -609,7 +601,7 @@ class SequentialScenarioRunner:
             record_in_memory_plugins(session.run_id, scenario)
             session.outputs.sources = describe_imports(scenario)
             session.data_warnings = self._data_texts
-            return Run.from_session(session, (yield from session.run_as_pausable_generator()))
+            return Run.from_session(session, session.run())
 
     def _get_ray_session(self, scenario: Scenario) -> RaySession | None:
         engine = scenario.engine

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
-from functools import partial
-from inspect import GEN_CLOSED, getgeneratorstate
 from threading import Lock, Timer
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from fedsim.metrics.summary_types import Summary
 
@@ -26,10 +24,6 @@ MAX_DELAY_S = 300.0
 UNCOUNTED = ""
 """Stands for the run of a warning that is not logged by every run that it concerns."""
 _NUMBER = re.compile(r"(?<![^\s(])-?\d[\d.,]*(?:e[-+]?\d+)?(?![\w/.-])")
-
-Y = TypeVar("Y")
-S = TypeVar("S")
-R = TypeVar("R")
 
 
 class RunWarning(NamedTuple):
@@ -88,23 +82,6 @@ def attribute_warnings(run: str | None) -> Iterator[None]:
         yield
     finally:
         _run.reset(token)
-
-
-def attribute_steps(run: str, steps: Generator[Y, S, R]) -> Generator[Y, S, R]:
-    """Count the warnings of a generator for one run, although other runs advance while it is paused."""
-    resume: Callable[[], Y] = steps.__next__
-    while True:
-        try:
-            with attribute_warnings(run):
-                pause = resume()
-            resume = partial(steps.send, (yield pause))
-        except StopIteration as end:
-            result: R = end.value
-            return result
-        except BaseException as error:
-            if getgeneratorstate(steps) == GEN_CLOSED:
-                raise
-            resume = partial(steps.throw, error)
 
 
 @contextmanager

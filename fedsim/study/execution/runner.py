@@ -49,7 +49,6 @@ class StudyRunner:
 
     folder: Path
     parallel: int | None
-    lanes: bool
     overwrite: bool
     signals: StopSignals
     on_progress: Callable[[str], None] | None
@@ -113,7 +112,6 @@ class StudyRunner:
         run_study_jobs(
             jobs,
             self.parallel,
-            lanes=self.lanes,
             signals=self.signals,
             on_result=record,
             allow_in_process=self.allow_in_process,

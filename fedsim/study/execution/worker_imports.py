@@ -4,5 +4,4 @@ from fedsim.system.garbage_collection import exempting_objects_from_gc
 
 with exempting_objects_from_gc():
     import fedsim.engine.run.run
-    import fedsim.study.execution.batched_runs
     import fedsim.study.execution.workers  # noqa: F401

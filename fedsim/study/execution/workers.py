@@ -11,11 +11,12 @@ import os
 import signal
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from multiprocessing.connection import Connection, wait
+from pathlib import Path
 from typing import Any
 
 from fedsim.analysis.run_result import RunResult
@@ -32,7 +33,6 @@ from fedsim.study.execution.forking import (
     count_worker_processes,
     start_fork_server,
 )
-from fedsim.study.execution.lanes import execute_runs_in_shared_batches, group_runs_for_batching, split_by_mkl_branch
 from fedsim.study.execution.run_execution import (
     CRASH_EXIT_CODE,
     SHUTDOWN_TIMEOUT_S,
@@ -51,6 +51,7 @@ from fedsim.study.execution.run_warnings import (
     divert_warnings,
     report_warning,
 )
+from fedsim.study.execution.scheduling import count_processes, describe_schedule, read_mkl_branch, sort_by_seed
 from fedsim.system.cuda_errors import is_sticky_cuda_error
 from fedsim.system.garbage_collection import importing_libraries
 from fedsim.system.process_resources import count_usable_cores
@@ -83,7 +84,7 @@ class WorkerPool:
 
 
 def run_in_workers(
-    groups: Sequence[JobsByIndex],
+    jobs: JobsByIndex,
     parallel: int,
     signals: StopSignals,
     on_result: ResultCallback,
@@ -91,14 +92,13 @@ def run_in_workers(
     gpus: Sequence[str] = (),
     pool: WorkerPool | None = None,
 ) -> None:
-    """Execute groups of training runs in worker processes.
+    """Execute runs in worker processes, in order.
 
-    The runs of a group train together in one worker. If that worker dies, its unfinished runs are retried one by one,
-    so that only the run that caused the crash fails. A lone trial is retried too, or one kill could change the tuning.
+    A run whose worker dies has failed. A trial gets a second attempt, or one kill could change the tuning.
 
     Parameters
     ----------
-    groups : the groups of runs. Each group maps a run's index to the run.
+    jobs : the runs, by index.
     parallel : the number of worker processes.
     signals : the handler for Ctrl-C and SIGTERM. After such a signal, all workers end and Stopped is raised.
     on_result : called with each run's index and result.
@@ -106,37 +106,37 @@ def run_in_workers(
     gpus : values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
     pool : the workers to use and to leave running. By default, they end with this call.
     """
-    hosts = estimate_max_worker_processes([job.scenario for group in groups for job in group.values()])
-    waiting = deque(groups)
-    first_attempts = {index for group in groups for index, job in group.items() if job.is_trial}
+    hosts = estimate_max_worker_processes([job.scenario for job in jobs.values()])
+    waiting = deque(jobs.items())
+    first_attempts = {index for index, job in jobs.items() if job.is_trial}
     with WorkerPool() as own:
-        workers = (pool or own).get_workers(min(parallel, len(groups)), signals, hosts, gpus)
+        workers = (pool or own).get_workers(min(parallel, len(jobs)), signals, hosts, gpus)
         with signals.install_handlers():
             # The first worker must wait for the fork server's imports anyway.
             with signals.defer_signals():
                 start_fork_server()
             _import_modules(preload, signals)
             for worker in workers:
-                worker.send_jobs(waiting.popleft())
+                worker.send_job(*waiting.popleft())
             while any(worker.is_busy for worker in workers):
                 for worker in _wait_for_worker(workers):
                     with signals.defer_signals():  # An interrupt must not lose finished results.
-                        results, lost = worker.collect_results(retry_alone=first_attempts)
-                        for index, result in results:
+                        index = worker.index
+                        result, has_died = worker.collect_result()
+                        if has_died and index in first_attempts:
+                            first_attempts.remove(index)
+                            waiting.append((index, jobs[index]))
+                        elif result is not None:
                             on_result(index, result)
-                        # Retry the lost jobs one by one, so that only the job that caused the crash fails.
-                        first_attempts -= lost.keys()
-                        waiting.extend({index: job} for index, job in lost.items())
                 for worker in workers:
                     if not worker.is_busy and waiting:
-                        worker.send_jobs(waiting.popleft())
+                        worker.send_job(*waiting.popleft())
 
 
 def run_study_jobs(
     jobs: JobsByIndex,
     parallel: int | None,
     *,
-    lanes: bool,
     signals: StopSignals,
     on_result: ResultCallback,
     allow_in_process: bool = False,
@@ -150,7 +150,6 @@ def run_study_jobs(
     ----------
     jobs : the runs to execute, by index.
     parallel : the number of worker processes. None uses up to all cores.
-    lanes : whether compatible runs may train their clients in shared batches.
     signals : the interrupt handler.
     on_result : called with each run's index and result.
     allow_in_process : whether to execute the runs in this process if one worker would be enough. A scenario that holds
@@ -173,17 +172,16 @@ def run_study_jobs(
 
         remote = {index: job for index, job in jobs.items() if job.cluster_address == address}
         declined = run_on_cluster(
-            address, remote, parallel, lanes=lanes, signals=signals, on_result=on_result, on_progress=on_progress
+            address, remote, parallel, signals=signals, on_result=on_result, on_progress=on_progress
         )
         jobs = {index: job for index, job in jobs.items() if index not in remote} | declined
     if not jobs:
         return
     disconnect_from_ray()
-    jobs = _run_on_stored_branches(jobs, parallel, signals, on_result, lanes=lanes)
+    jobs = _run_on_stored_branches(sort_by_seed(jobs), parallel, signals, on_result)
     if not jobs:
         return
     allow_in_process &= mkl.find_missed_default() is None
-    indices = list(jobs)
     needs_this_process = any(list_python_objects(job.scenario) for job in jobs.values())
     runner = SequentialScenarioRunner(signals, estimate_max_worker_processes([job.scenario for job in jobs.values()]))
     gpus = _list_worker_gpus([*jobs.values()])
@@ -195,60 +193,52 @@ def run_study_jobs(
         and _is_study_worth_parallelizing([*jobs.values()], runner, allow_in_process=allow_in_process)
     ):
         parallel = count_usable_cores()
-    grouping = group_runs_for_batching(
-        [job.scenario for job in jobs.values()], 1 if needs_this_process else parallel, lanes=lanes
-    )
-    groups = [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups]
+    processes = count_processes(jobs, 1 if needs_this_process else parallel)
     if on_progress is not None and len(jobs) > 1:
-        on_progress(str(grouping))
-    if not needs_this_process and not (allow_in_process and grouping.num_processes == 1):
+        on_progress(describe_schedule(len(jobs), processes))
+    if not needs_this_process and not (allow_in_process and processes == 1):
         del runner  # Free its data, because the workers load their own.
-        run_in_workers(groups, grouping.num_processes, signals, on_result, preload, gpus, pool)
+        run_in_workers(jobs, processes, signals, on_result, preload, gpus, pool)
         return
     with signals.install_handlers(), runner:
-        remaining = _run_in_this_process(groups, runner, on_result, can_move=not needs_this_process)
+        remaining = _run_in_this_process(jobs, runner, on_result, can_move=not needs_this_process)
     if remaining:
         run_in_workers(remaining, 1, signals, on_result, preload, gpus)
 
 
 def _run_on_stored_branches(
-    jobs: JobsByIndex, parallel: int | None, signals: StopSignals, on_result: ResultCallback, *, lanes: bool
+    jobs: JobsByIndex, parallel: int | None, signals: StopSignals, on_result: ResultCallback
 ) -> JobsByIndex:
     """Continue the runs that began with another branch of MKL, in workers of their own. Return the other runs."""
     remaining = dict(jobs)
-    for branch, stored in split_by_mkl_branch(jobs).items():
+    branches = {index: read_mkl_branch(job) for index, job in jobs.items()}
+    for branch in dict.fromkeys(branches.values()):
         if branch is None or not mkl.has_branch(branch) or mkl.is_default(branch):
             continue
-        indices = [index for index, job in stored.items() if not list_python_objects(job.scenario)]
-        if not indices:
+        indices = [index for index in jobs if branches[index] == branch]
+        stored = {index: remaining.pop(index) for index in indices if not list_python_objects(jobs[index].scenario)}
+        if not stored:
             continue
-        gpus = _list_worker_gpus([jobs[index] for index in indices])
-        scenarios = [jobs[index].scenario for index in indices]
-        grouping = group_runs_for_batching(scenarios, parallel or len(gpus) or None, lanes=lanes)
-        groups = [{indices[number]: remaining.pop(indices[number]) for number in group} for group in grouping.groups]
+        gpus = _list_worker_gpus([*stored.values()])
+        processes = count_processes(stored, parallel or len(gpus) or None)
         with WorkerPool(branch) as pool:
-            run_in_workers(groups, grouping.num_processes, signals, on_result, gpus=gpus, pool=pool)
+            run_in_workers(stored, processes, signals, on_result, gpus=gpus, pool=pool)
     return remaining
 
 
 def _run_in_this_process(
-    groups: Sequence[JobsByIndex], runner: SequentialScenarioRunner, on_result: ResultCallback, *, can_move: bool
-) -> list[JobsByIndex]:
-    """Execute groups of runs until one breaks this process's CUDA context. Return the groups that need a worker."""
-    broken: dict[int, RunResult] = {}
-
-    def record(index: int, result: RunResult) -> None:
+    jobs: JobsByIndex, runner: SequentialScenarioRunner, on_result: ResultCallback, *, can_move: bool
+) -> JobsByIndex:
+    """Execute runs until one breaks this process's CUDA context. Return the runs that need a worker."""
+    remaining = dict(jobs)
+    for index, job in jobs.items():
+        result = runner.run_job(job)
+        # An earlier use of this process may be the cause, so the run is repeated.
         if can_move and is_sticky_cuda_error(result.error):
-            broken[index] = result
-        else:
-            on_result(index, result)
-
-    for number, group in enumerate(groups):
-        execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in group.items()}, record)
-        if broken:
-            # Any of these runs may be the cause, and so may an earlier use of this process.
-            return [*({index: group[index]} for index in broken), *groups[number + 1 :]]
-    return []
+            break
+        del remaining[index]
+        on_result(index, result)
+    return remaining
 
 
 def validate_runs_in_worker(
@@ -361,7 +351,7 @@ def _wait_for_worker(workers: Sequence[_StudyWorker]) -> list[_StudyWorker]:
 
 
 class _StudyWorker:
-    """One worker process of a study and the runs that it is executing. The process is restarted if it dies."""
+    """One worker process of a study and the run that it is executing. The process is restarted if it dies."""
 
     def __init__(self, signals: StopSignals, hosts: int, gpu: str | None, mkl_branch: str | None) -> None:
         self._mkl_branch = mkl_branch
@@ -369,27 +359,24 @@ class _StudyWorker:
         self._hosts = hosts
         self._gpu = gpu
         self._process: WorkerProcess | None = None
-        self._jobs: JobsByIndex = {}
-        self._has_several_jobs = False
+        self._folder: Path | None = None
+        self.index = 0
         self.connection: Any = None
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._jobs)
+        return self._folder is not None
 
-    def send_jobs(self, jobs: JobsByIndex) -> None:
-        """Send a group of runs to the worker process, and start the process if necessary."""
-        self._jobs = dict(jobs)
-        self._has_several_jobs = len(jobs) > 1
+    def send_job(self, index: int, job: ExecutableRun) -> None:
+        """Send a run to the worker process, and start the process if necessary."""
+        self.index = index
+        self._folder = job.folder
         if self._process is None or not self._process.is_running():
             self.stop()
             with self._signals.defer_signals():  # An interrupt here would leave an untracked process.
                 self._start_process()
-        sent = {
-            index: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.overwrite, job.passes)
-            for index, job in jobs.items()
-        }
-        self.connection.send(sent)
+        scenario = job.scenario
+        self.connection.send((to_mapping(scenario), scenario.folder, job.folder, job.inputs, job.overwrite, job.passes))
 
     def _start_process(self) -> None:
         self._process = WorkerProcess(
@@ -399,39 +386,29 @@ class _StudyWorker:
         )
         self.connection = self._process.connection
 
-    def collect_results(self, retry_alone: Set[int]) -> tuple[list[tuple[int, RunResult]], JobsByIndex]:
-        """Return the results that a worker process has sent, and the runs that must be retried because it died.
+    def collect_result(self) -> tuple[RunResult | None, bool]:
+        """Return the run's result if it has ended, and whether that is because the process has died.
 
-        If the process died while executing a single run that is not in `retry_alone`, that run is reported as failed,
-        with the reason for the crash. So is a single run that broke the CUDA context, whose process is killed.
+        A process whose CUDA context is broken is killed.
         """
-        results: list[tuple[int, RunResult]] = []
+        folder = self._folder
+        assert folder is not None
         try:
-            while self._jobs and self.connection.poll():
+            while self.connection.poll():
                 message = self.connection.recv()
                 if isinstance(message, RunWarning):
                     report_warning(message)
                     continue
-                index, status, exit_code, error = message
+                status, exit_code, error = message
                 if is_sticky_cuda_error(error):
                     self.stop(grace_s=0)
-                    if self._has_several_jobs:  # Any run of the batch may be the cause.
-                        unfinished = self._jobs
-                        self._jobs = {}
-                        return results, unfinished
-                folder = self._jobs.pop(index).folder
-                results.append((index, RunResult(folder, status, read_summary_or_empty(folder), exit_code, error)))
+                self._folder = None
+                return RunResult(folder, status, read_summary_or_empty(folder), exit_code, error), False
         except (EOFError, ConnectionResetError):
             reason = self._describe_why_process_ended()
-            unfinished = self._jobs
-            self._jobs = {}
-            if self._has_several_jobs or unfinished.keys() <= retry_alone:
-                return results, unfinished
-            for index, job in unfinished.items():
-                results.append(
-                    (index, RunResult(job.folder, "failed", read_summary_or_empty(job.folder), CRASH_EXIT_CODE, reason))
-                )
-        return results, {}
+            self._folder = None
+            return RunResult(folder, "failed", read_summary_or_empty(folder), CRASH_EXIT_CODE, reason), True
+        return None, False
 
     def _describe_why_process_ended(self) -> str:
         assert self._process is not None, "a job has a process"
@@ -445,7 +422,7 @@ class _StudyWorker:
         return f"the worker process ended with exit code {code}"
 
     def request_exit(self) -> None:
-        """Ask the worker process to exit, without waiting. A busy worker first saves its runs."""
+        """Ask the worker process to exit, without waiting. A busy worker first saves its run."""
         if self._process is None:
             return
         if self.is_busy:
@@ -468,9 +445,6 @@ def _execute_jobs_from_parent(hosts: int, gpu: str | None, mkl_branch: str | Non
     signals = get_stop_signals()  # A Ray session restores this handler.
     signals.ignores_second_signal = True
 
-    def send_result(index: int, result: RunResult) -> None:
-        connection.send((index, result.status, result.exit_code, result.error))
-
     def send_warning(warning: RunWarning) -> None:
         # A run must still save itself when the parent has gone.
         with signals.defer_signals(), suppress(OSError):
@@ -485,14 +459,11 @@ def _execute_jobs_from_parent(hosts: int, gpu: str | None, mkl_branch: str | Non
             # SIGTERM was blocked until the handler was installed.
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             while True:
-                # The parent has shown the warnings about these scenarios.
+                mapping, origin, folder, inputs, overwrite, passes = connection.recv()
+                # The parent has shown the warnings about the scenario.
                 with divert_warnings(lambda _: None):
-                    jobs = {
-                        index: ExecutableRun(
-                            from_dict(mapping, folder=origin), folder, inputs, overwrite, passes=passes
-                        )
-                        for index, (mapping, origin, folder, inputs, overwrite, passes) in connection.recv().items()
-                    }
-                execute_runs_in_shared_batches({index: runner.run_job(job) for index, job in jobs.items()}, send_result)
+                    scenario = from_dict(mapping, folder=origin)
+                result = runner.run_job(ExecutableRun(scenario, folder, inputs, overwrite, passes=passes))
+                connection.send((result.status, result.exit_code, result.error))
     except (EOFError, ConnectionError, Stopped):
         pass  # The parent has closed the connection or stopped this worker.

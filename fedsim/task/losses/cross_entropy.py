@@ -103,7 +103,7 @@ class CrossEntropy(ClassOptions, Loss):
         # The class axis moves to the front, because a softmax over the first axis is vectorized and several times as
         # fast.
         front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (classes, clients, batch)
-        logs = self.log_softmax(front)
+        logs = torch.log_softmax(front, dim=0)
         labels = y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()
         softmax = logs.exp_()  # in place, because the losses are already computed
@@ -112,9 +112,3 @@ class CrossEntropy(ClassOptions, Loss):
         else:
             softmax.scatter_(0, labels, softmax.gather(0, labels).sub_(1.0))
         return losses, softmax.mul_(scale).permute(1, 2, 0)
-
-    def log_softmax(self, front: Tensor) -> Tensor:
-        """Return the log-softmax over the classes of logits with the shape (classes, clients, batch)."""
-        import torch
-
-        return torch.log_softmax(front, dim=0)

@@ -1,7 +1,7 @@
 """Hand the runs of a study to the workers on a Ray cluster, and retry the runs whose worker is lost.
 
-A task is one run, or a group of small runs that train in shared batches. A worker has one task at a time. The driver
-stores each run as it ends, so a finished run is never lost, whichever process is killed afterward.
+A task is one run, and a worker has one task at a time. The driver stores each run as it ends, so a finished run is
+never lost, whichever process is killed afterward.
 """
 
 from __future__ import annotations
@@ -20,17 +20,11 @@ from fedsim.clients import mkl
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.engine.checkpoint.location import check_checkpoint_path
 from fedsim.run_folder.transfer import RunReport
-from fedsim.scenario import RayEngine, Scenario
+from fedsim.scenario import RayEngine
 from fedsim.study.execution.cluster.connection import connected_to_cluster
 from fedsim.study.execution.cluster.pool import POLL_S, Worker, WorkerPool, open_pool
 from fedsim.study.execution.cluster.remote_task import Machine, RayTaskInput, TaskReport
 from fedsim.study.execution.cluster.returned_runs import Deliveries, ReturnedRun, build_worker_scenario, check_sinks
-from fedsim.study.execution.lanes import (
-    MAX_RUNS_PER_GROUP,
-    RunBatchingPlan,
-    group_runs_for_batching,
-    split_by_mkl_branch,
-)
 from fedsim.study.execution.run_execution import (
     CRASH_EXIT_CODE,
     ExecutableRun,
@@ -39,19 +33,14 @@ from fedsim.study.execution.run_execution import (
     clean_up_after_killed_study,
     read_summary_or_empty,
 )
+from fedsim.study.execution.scheduling import describe_schedule, read_mkl_branch, sort_by_seed
 from fedsim.system.cuda_errors import is_sticky_cuda_error
 from fedsim.system.signals import StopSignals
 
 log = logging.getLogger(__name__)
 
-TASKS_PER_CORE = 3
-"""The intended number of Ray tasks per core. With several, fast machines take more and a crash loses little work."""
-MIN_RUNS_PER_TASK = 8
-"""Groups of runs are not split below this size just to reach `TASKS_PER_CORE`."""
-MAX_GROUP_ATTEMPTS = 2
-"""After the process of a group of runs has died this many times, the runs are retried separately."""
 MAX_RUN_ATTEMPTS = 3
-"""A single run fails after its process has died this many times."""
+"""A run fails after its process has died this many times."""
 SAVE_TIMEOUT_S = 30.0
 """Time limit for the machines to save their runs after a signal."""
 ProgressCallback = Callable[[str], None]
@@ -62,7 +51,6 @@ def run_on_cluster(
     jobs: JobsByIndex,
     parallel: int | None,
     *,
-    lanes: bool,
     signals: StopSignals,
     on_result: ResultCallback,
     on_progress: ProgressCallback | None = None,
@@ -96,12 +84,11 @@ def run_on_cluster(
         ):
             signals.reinstall_handlers()  # Ray has replaced the signal handlers.
             limit = min(len(indices), parallel or len(indices))
-            scenarios = [build_worker_scenario(jobs[index].scenario, pool.device) for index in indices]
-            grouping = group_runs_into_tasks(scenarios, pool.wait_for_capacity(limit), lanes=lanes)
+            processes = max(1, min(limit, pool.wait_for_capacity(limit)))
             where = f"the cluster at {address}{', with GPUs' if pool.device == 'cuda' else ''}"
-            report(f"{grouping}{' of' if grouping.num_processes > 1 else ', on'} {where}")
-            groups = [{indices[number]: jobs[indices[number]] for number in group} for group in grouping.groups]
-            declined |= _Dispatcher(pool, deliveries, limit, on_result, report).run(groups, signals)
+            report(f"{describe_schedule(len(indices), processes)}{' of' if processes > 1 else ', on'} {where}")
+            alike = sort_by_seed({index: jobs[index] for index in indices})
+            declined |= _Dispatcher(pool, deliveries, limit, on_result, report).run(alike, signals)
     return declined
 
 
@@ -113,24 +100,12 @@ def _describe_workers(address: str, job: ExecutableRun) -> RayEngine:
     return replace(engine, nodes=None, hosts=None)
 
 
-def group_runs_into_tasks(scenarios: list[Scenario], cores: int, *, lanes: bool) -> RunBatchingPlan:
-    """Split a study's runs into groups, one per Ray task, for a cluster with `cores` cores.
-
-    >>> from fedsim.scenario import from_dict
-    >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
-    >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
-    >>> [len(group) for group in group_runs_into_tasks([one] * 60, 2, lanes=True).groups]
-    [10, 10, 10, 10, 10, 10]
-    """
-    max_size = min(MAX_RUNS_PER_GROUP, max(MIN_RUNS_PER_TASK, -(-len(scenarios) // (TASKS_PER_CORE * cores))))
-    return group_runs_for_batching(scenarios, cores, lanes=lanes, max_group_size=max_size)
-
-
 @dataclass(frozen=True)
-class _Group:
-    """Runs that train together. `losses` has the machine's id for each time that their process died."""
+class _Attempt:
+    """A run to train. `losses` has the machine's id for each time that its process died."""
 
-    jobs: JobsByIndex
+    index: int
+    job: ExecutableRun
     losses: tuple[str, ...] = ()
 
 
@@ -139,8 +114,8 @@ class _Task:
     number: int
     worker: Worker
     machine: Machine
-    runs: dict[int, ReturnedRun]
-    losses: tuple[str, ...]
+    attempt: _Attempt
+    run: ReturnedRun
 
 
 class _Dispatcher:
@@ -153,15 +128,16 @@ class _Dispatcher:
         self._limit = limit
         self._on_result = on_result
         self._report = report
-        self._waiting: deque[_Group] = deque()
+        self._waiting: deque[_Attempt] = deque()
         self._running: dict[Any, _Task] = {}
         self._declined: JobsByIndex = {}
 
-    def run(self, groups: list[JobsByIndex], signals: StopSignals) -> JobsByIndex:
+    def run(self, jobs: JobsByIndex, signals: StopSignals) -> JobsByIndex:
         pool = self._pool
-        parts = [item for group in groups for item in split_by_mkl_branch(group).items()]
+        branches = {index: read_mkl_branch(job) for index, job in jobs.items()}
         # A worker is replaced whenever the branch changes, so the runs of each branch follow each other.
-        self._waiting.extend(_Group(jobs) for _, jobs in sorted(parts, key=lambda part: (part[0] is None, part[0])))
+        indices = sorted(jobs, key=lambda index: (branches[index] is None, branches[index] or ""))
+        self._waiting.extend(_Attempt(index, jobs[index]) for index in indices)
         try:
             while self._waiting or self._running:
                 with signals.defer_signals():
@@ -183,7 +159,7 @@ class _Dispatcher:
             raise
         finally:
             for task in self._running.values():
-                _close_runs(task)
+                task.run.close()
         return self._declined
 
     def _give_work(self) -> None:
@@ -191,22 +167,18 @@ class _Dispatcher:
             if self._waiting and len(self._running) < self._limit:
                 self._submit(self._waiting.popleft(), worker)
 
-    def _submit(self, group: _Group, worker: Worker) -> None:
+    def _submit(self, attempt: _Attempt, worker: Worker) -> None:
         assert worker.machine is not None
-        runs = {index: ReturnedRun(job, self._deliveries) for index, job in group.jobs.items()}
-        jobs = {}
-        begun = {}
-        for index, job in group.jobs.items():
-            scenario = build_worker_scenario(job.scenario, self._pool.device)
-            jobs[index] = replace(job, scenario=scenario, folder=job.folder.absolute())
-            if files := runs[index].read_partial_files(scenario):
-                begun[index] = files
+        run = ReturnedRun(attempt.job, self._deliveries)
+        scenario = build_worker_scenario(attempt.job.scenario, self._pool.device)
+        job = replace(attempt.job, scenario=scenario, folder=attempt.job.folder.absolute())
+        begun = run.read_partial_files(scenario)
         number = next(self._pool.numbers)
-        inputs = self._pool.inputs.upload_files(jobs.values())
-        stored = next(filter(None, split_by_mkl_branch(group.jobs)), None)
-        call = worker.actor.train.remote(RayTaskInput(number, jobs, begun, inputs, stored or mkl.get_users_branch()))
+        inputs = self._pool.inputs.upload_files([job])
+        branch = read_mkl_branch(attempt.job) or mkl.get_users_branch()
+        call = worker.actor.train.remote(RayTaskInput(number, job, begun, inputs, branch))
         worker.idle_since = None
-        self._running[call] = _Task(number, worker, worker.machine, runs, group.losses)
+        self._running[call] = _Task(number, worker, worker.machine, attempt, run)
 
     def _receive_progress(self) -> None:
         pool = self._pool
@@ -220,10 +192,9 @@ class _Dispatcher:
         with suppress(self._ray.exceptions.RayError, FedsimError):
             report: TaskReport = self._ray.get(content)
             for task in self._running.values():
-                if task.number == report.number:
+                if task.number == report.number and report.run is not None:
                     pool.show_warnings(task.machine, report)
-                    for index, run in report.runs.items():
-                        task.runs[index].store(run)
+                    task.run.store(report.run)
 
     def _receive_results(self, call: Any) -> None:
         task = self._running.pop(call)
@@ -234,24 +205,24 @@ class _Dispatcher:
         else:
             self._handle_report(task, report)
         finally:
-            _close_runs(task)
+            task.run.close()
 
     def _handle_failure(self, task: _Task, error: Exception) -> None:
-        jobs = {index: run.job for index, run in task.runs.items()}
         if not isinstance(error, self._ray.exceptions.RayTaskError):
             self._pool.failures.check(thoroughly=True)
             self._pool.remove_lost(task.worker)
-            self._retry(task, jobs, f"{type(error).__name__} on the machine {task.machine.address}")
+            self._retry(task, f"{type(error).__name__} on the machine {task.machine.address}")
             return
         task.worker.idle_since = time.monotonic()
         cause = error.cause
         if isinstance(cause, FedsimError):
             cause.args = (f"the cluster's machine {task.machine.address}: {cause}",)
             self._pool.refuse(task.machine, cause)
-            self._waiting.appendleft(_Group(jobs, task.losses))
+            self._waiting.appendleft(_resume(task))
             return
         text = f"{type(cause).__name__}: {cause}".partition("\n")[0]
-        self._retry(task, {index: job for index, job in jobs.items() if not self._decline(index, job, text)}, text)
+        if not self._decline(task, text):
+            self._retry(task, text)
 
     def _handle_report(self, task: _Task, report: TaskReport) -> None:
         task.worker.idle_since = time.monotonic()
@@ -260,59 +231,49 @@ class _Dispatcher:
             self._pool.inputs.upload_folder(path)
         if report.needs_new_worker:
             self._pool.remove([task.worker])
-        if report.missing_folders or report.needs_new_worker:
-            self._waiting.appendleft(_Group({index: run.job for index, run in task.runs.items()}, task.losses))
+        run = report.run
+        if run is None:
+            self._waiting.appendleft(_resume(task))
             return
-        if any(run.status == "interrupted" or is_sticky_cuda_error(run.error) for run in report.runs.values()):
+        if run.status == "interrupted" or is_sticky_cuda_error(run.error):
             self._pool.remove([task.worker])
-        # The worker trains while its last runs are stored.
+        # The worker trains while its last run is stored.
         self._give_work()
-        stopped = {}
-        for index, run in report.runs.items():
-            result = _store_last_report(task.runs[index], run)
-            job = task.runs[index].job
-            lacks_memory = run.exit_code == CapacityError.exit_code and not result.summary.get("rounds")
-            could_not_begin = run.status == "failed" and (not run.events or lacks_memory)
-            if result.status == "interrupted":
-                stopped[index] = job
-            elif is_sticky_cuda_error(run.error) and len(report.runs) > 1:
-                # Any run of the batch may have broken the CUDA context.
-                self._waiting.append(_Group({index: job}))
-            elif not (could_not_begin and self._decline(index, job, run.error)):
-                self._on_result(index, result)
-        self._retry(task, stopped, "the process received a stop signal")
+        result = _store_last_report(task.run, run)
+        lacks_memory = run.exit_code == CapacityError.exit_code and not result.summary.get("rounds")
+        could_not_begin = run.status == "failed" and (not run.events or lacks_memory)
+        if result.status == "interrupted":
+            self._retry(task, "the process received a stop signal")
+        elif not (could_not_begin and self._decline(task, run.error)):
+            self._on_result(task.attempt.index, result)
 
-    def _decline(self, index: int, job: ExecutableRun, cause: str) -> bool:
+    def _decline(self, task: _Task, cause: str) -> bool:
         """Leave a run to the driver if it has a Ray engine, whose hosts get the loaded data and share its state."""
+        job = task.run.job
         if not isinstance(job.scenario.engine, RayEngine):
             return False
         if not self._declined:
             log.warning("a worker cannot begin a run alone, so such runs start from this machine in turn: %s", cause)
-        self._declined[index] = job
+        self._declined[task.attempt.index] = job
         return True
 
-    def _retry(self, task: _Task, jobs: JobsByIndex, cause: str) -> None:
-        """Queue runs again, first together and then one by one, so that only the run that causes a crash fails."""
-        if not jobs:
-            return
+    def _retry(self, task: _Task, cause: str) -> None:
         # Ray may learn of a shutdown only after the worker has died, so earlier losses are judged again.
         preempted = self._pool.list_preempted_machines()
-        losses = tuple(machine for machine in (*task.losses, task.machine.id) if machine not in preempted)
-        runs = "a run" if len(jobs) == 1 else f"{len(jobs)} runs"
+        losses = tuple(machine for machine in (*task.attempt.losses, task.machine.id) if machine not in preempted)
+        attempt = replace(_resume(task), losses=losses)
         if task.machine.id in preempted:
-            self._report(f"moving {runs}, because the cluster's machine {task.machine.address} is shut down")
-            self._waiting.appendleft(_Group(jobs, losses))
-        elif len(losses) < (MAX_GROUP_ATTEMPTS if len(jobs) > 1 else MAX_RUN_ATTEMPTS):
-            self._report(f"restarting {runs}, because a process on the cluster was lost: {cause}")
-            self._waiting.append(_Group(jobs, losses))
-        elif len(jobs) > 1:
-            self._report(f"restarting {runs} separately, because their process was lost again: {cause}")
-            self._waiting.extend(_Group({index: job}) for index, job in jobs.items())
+            self._report(f"moving a run, because the cluster's machine {task.machine.address} is shut down")
+            self._waiting.appendleft(attempt)
+        elif len(losses) < MAX_RUN_ATTEMPTS:
+            self._report(f"restarting a run, because a process on the cluster was lost: {cause}")
+            self._waiting.append(attempt)
         else:
-            ((index, job),) = jobs.items()
+            folder = attempt.job.folder
             text = f"the run's process on the cluster was lost {len(losses)} times: {cause}"
-            summary = read_summary_or_empty(job.folder)
-            self._on_result(index, RunResult(job.folder, "failed", summary, CRASH_EXIT_CODE, text))
+            self._on_result(
+                attempt.index, RunResult(folder, "failed", read_summary_or_empty(folder), CRASH_EXIT_CODE, text)
+            )
 
     def _interrupt_tasks(self) -> None:
         """Stop all workers. Store each answer as it arrives, because this process may be killed soon."""
@@ -326,8 +287,13 @@ class _Dispatcher:
                 task = self._running[call]
                 task.worker.idle_since = time.monotonic()
                 with suppress(self._ray.exceptions.RayError):
-                    for index, run in self._ray.get(call).runs.items():
-                        _store_last_report(task.runs[index], run)
+                    if (run := self._ray.get(call).run) is not None:
+                        _store_last_report(task.run, run)
+
+
+def _resume(task: _Task) -> _Attempt:
+    """Return the next attempt, which continues from what the driver has stored."""
+    return replace(task.attempt, job=task.run.job)
 
 
 def _store_last_report(run: ReturnedRun, report: RunReport) -> RunResult:
@@ -338,8 +304,3 @@ def _store_last_report(run: ReturnedRun, report: RunReport) -> RunResult:
     except FedsimError as error:
         return RunResult(folder, "failed", read_summary_or_empty(folder), error.exit_code, str(error))
     return RunResult(folder, report.status, read_summary_or_empty(folder), report.exit_code, report.error)
-
-
-def _close_runs(task: _Task) -> None:
-    for run in task.runs.values():
-        run.close()

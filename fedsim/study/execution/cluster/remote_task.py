@@ -8,9 +8,9 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,13 +19,11 @@ from fedsim.backends.ray.version_check import read_software_versions
 from fedsim.clients import mkl
 from fedsim.core.config.input_files import using_transferred_files
 from fedsim.core.run_files import ERROR_LOG
-from fedsim.engine.round.pausable_training import Suspendable
 from fedsim.run_folder.metadata import RunMetadata
 from fedsim.run_folder.transfer import ReportReader, RunReport
 from fedsim.scenario.plugins import record_in_memory_plugins
 from fedsim.study.execution.cluster.file_transfer import SentInputs, download_inputs, open_temporary_work_folder
-from fedsim.study.execution.lanes import execute_runs_in_shared_batches
-from fedsim.study.execution.run_execution import JobsByIndex, SequentialScenarioRunner
+from fedsim.study.execution.run_execution import ExecutableRun, SequentialScenarioRunner
 from fedsim.study.execution.run_warnings import RunWarning, read_warning
 from fedsim.system.signals import Stopped, get_stop_signals
 
@@ -43,7 +41,7 @@ class WorkerSettings:
     mailbox : the actor through which a busy worker and the driver reach each other.
     gpus : the GPUs that the worker has reserved.
     driver_home, driver_downloads : the driver's home folder, and its folder of downloaded datasets.
-    report_every_s : the interval at which a run that trains alone sends its progress.
+    report_every_s : the interval at which a run sends its progress.
     """
 
     study: str
@@ -64,19 +62,19 @@ class Machine(NamedTuple):
 
 @dataclass(frozen=True)
 class RayTaskInput:
-    """A group of runs that train together, with their inputs and the files of those that have begun."""
+    """A run with its inputs, and with its files if it has begun."""
 
     number: int
-    jobs: JobsByIndex
-    partial_run_files: Mapping[int, Mapping[str, bytes]]
+    job: ExecutableRun
+    partial_run_files: Mapping[str, bytes] | None
     inputs: SentInputs
     mkl_branch: str | None = None
-    """The branch of MKL that the runs began with, or the user's."""
+    """The branch of MKL that the run began with, or the user's."""
 
 
 @dataclass(frozen=True)
 class TaskReport:
-    """A worker's answer: the state of the task's runs by index, or the input folders that it needs first.
+    """A worker's answer: the state of the task's run, or the input folders that it needs first.
 
     `needs_new_worker` says that earlier runs have fixed the worker to another branch of MKL.
     """
@@ -84,7 +82,7 @@ class TaskReport:
     number: int
     hardware: str
     warnings: Sequence[RunWarning]
-    runs: Mapping[int, RunReport] = field(default_factory=dict)
+    run: RunReport | None = None
     missing_folders: Sequence[str] = ()
     needs_new_worker: bool = False
 
@@ -101,7 +99,7 @@ class _WarningCollector(logging.Handler):
 
 
 class ClusterWorker:
-    """Trains one group of runs after another, and keeps PyTorch, its CUDA context and the last dataset between them."""
+    """Trains one run after another, and keeps PyTorch, its CUDA context and the last dataset between them."""
 
     def __init__(self, name: int, settings: WorkerSettings) -> None:
         self._settings = settings
@@ -128,7 +126,7 @@ class ClusterWorker:
         )
 
     def train(self, task: RayTaskInput) -> TaskReport:
-        """Train a group of runs. Those that a signal interrupts are saved and returned too.
+        """Train a run. If a signal interrupts it, it is saved and returned too.
 
         Raises
         ------
@@ -150,34 +148,28 @@ class ClusterWorker:
             tempfile.TemporaryDirectory(dir=self._folder, ignore_cleanup_errors=True) as parent,
             using_transferred_files(root, self._settings.driver_home),
         ):
-            jobs = _create_run_folders(task, Path(parent))
-            runs = {index: self._runner.run_job(job) for index, job in jobs.items()}
-            # Batched runs are small and many, and their progress would swamp the driver.
-            if len(jobs) == 1:
-                ((index, job),) = jobs.items()
-                progress = _ProgressReporter(self._settings, report, index, job.folder)
-                runs[index] = _call_between_rounds(runs[index], progress.send_if_due)
-            results = self._execute(runs)
-            reports = {index: ReportReader(job.folder).read() for index, job in jobs.items()}
-        for index, result in results.items():
+            job = _create_run_folder(task, Path(parent))
+            result = self._execute(job, _ProgressReporter(self._settings, report, job.folder))
+            run = ReportReader(job.folder).read()
+        if result is not None:
             # Messages must name the run's final folder, not the temporary one.
-            error = result.error.replace(str(jobs[index].folder), str(task.jobs[index].folder))
-            reports[index] = replace(reports[index], status=result.status, exit_code=result.exit_code, error=error)
-        return replace(report, runs=reports)
+            error = result.error.replace(str(job.folder), str(task.job.folder))
+            run = replace(run, status=result.status, exit_code=result.exit_code, error=error)
+        return replace(report, run=run)
 
     def close(self) -> None:
         """Remove the worker's files."""
         self._stack.close()
 
-    def _execute(self, runs: Mapping[int, Suspendable[RunResult]]) -> dict[int, RunResult]:
-        results: dict[int, RunResult] = {}
+    def _execute(self, job: ExecutableRun, progress: _ProgressReporter) -> RunResult | None:
+        result = None
         with suppress(Stopped), self._signals.install_handlers():
             try:
                 self._is_training.set()
-                execute_runs_in_shared_batches(runs, results.__setitem__)
+                result = self._runner.run_job(job, progress.send_if_due)
             finally:
                 self._is_training.clear()
-        return results
+        return result
 
     def _stop_on_request(self, name: int) -> None:
         # Ray cannot interrupt an actor's call, and serves no other call meanwhile.
@@ -211,63 +203,39 @@ def _prepare_device(gpus: float) -> str:
     return " ".join(hardware.values()) + ("" if gpus or is_native else " without the native kernel")
 
 
-def _create_run_folders(task: RayTaskInput, parent: Path) -> JobsByIndex:
-    jobs = {
-        index: replace(job, folder=parent / str(index), final_folder=job.folder) for index, job in task.jobs.items()
-    }
-    for index, files in task.partial_run_files.items():
-        folder = jobs[index].folder
-        for name, content in files.items():
+def _create_run_folder(task: RayTaskInput, parent: Path) -> ExecutableRun:
+    job = replace(task.job, folder=parent / "run", final_folder=task.job.folder)
+    if task.partial_run_files:
+        for name, content in task.partial_run_files.items():
             # The log may be the user's. If it came back from here, the driver would take it for the run's.
             if name == ERROR_LOG:
                 continue
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(content)
+            (job.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (job.folder / name).write_bytes(content)
         # The driver has checked that the run began with these objects.
-        record_in_memory_plugins(RunMetadata.read(folder).run, jobs[index].scenario)
-    return jobs
-
-
-def _call_between_rounds(run: Suspendable[RunResult], function: Callable[[], None]) -> Suspendable[RunResult]:
-    try:
-        pending = next(run)
-        while True:
-            try:
-                function()
-                replies = yield pending
-            except BaseException as error:
-                pending = run.throw(error)
-            else:
-                pending = run.send(replies)
-    except StopIteration as end:
-        result: RunResult = end.value
-        return result
-    except KeyboardInterrupt as stop:
-        # The signal may have arrived while the run was paused.
-        run.throw(stop)
-        raise
+        record_in_memory_plugins(RunMetadata.read(job.folder).run, job.scenario)
+    return job
 
 
 class _ProgressReporter:
     """Sends a run's metrics and checkpoints while it trains, so that they outlive the machine. It never waits."""
 
-    def __init__(self, settings: WorkerSettings, report: TaskReport, index: int, folder: Path) -> None:
+    def __init__(self, settings: WorkerSettings, report: TaskReport, folder: Path) -> None:
         self._settings = settings
         self._report = report
-        self._index = index
         self._reader = ReportReader(folder)
         self._due = time.monotonic() + settings.report_every_s
         self._unread: list[Any] = []
 
-    def send_if_due(self) -> None:
+    def send_if_due(self, phase: str, round: int) -> None:
         import ray
 
         began = time.monotonic()
-        if began < self._due:
+        if phase != "collect" or began < self._due:
             return
         with get_stop_signals().defer_signals():
             if not self._unread or ray.wait(self._unread, timeout=0)[0]:
-                report = replace(self._report, runs={self._index: replace(self._reader.read(), status="running")})
+                report = replace(self._report, run=replace(self._reader.read(), status="running"))
                 # Inside a list, the reference passes through the mailbox without its content.
                 self._unread = [self._settings.mailbox.post.remote([ray.put(report)])]
         self._due = began + max(self._settings.report_every_s, (time.monotonic() - began) / MAX_REPORTING_SHARE)
