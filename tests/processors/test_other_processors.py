@@ -23,7 +23,6 @@ QUICK = [
     *(f"{STORED_RUN}[{case}]" for case in STORED),
     "tests/clients/test_streams.py",
     "tests/clients/test_heavy_ball.py",
-    "tests/personal/test_engines.py::test_joined_lanes_of_several_nodes_equal_separate_lanes",
     "tests/buffered/test_reproducibility.py::test_zero_delay_equals_synchronous_training",
     "tests/privacy/test_validity.py::test_worker_processes_equal_the_serial_engine[privacy1]",
     "-m",

@@ -38,11 +38,13 @@ class Recording(NamedTuple):
 def record_step(step: Step, model: DirectModel) -> Recording:
     """Raise NotReplayableError if a replay cannot stand for the step."""
     tape = Tape()
+    # A hook may change the batch without an operation, as `requires_grad_` does.
+    step = step.copy_with(x=step.x.clone(), y=step.y.clone())
     tape.add_input("x", attrgetter("x"), STEP, step.x)
     tape.add_input("y", attrgetter("y"), STEP, step.y)
     tape.add_input("params", attrgetter("own_params"), MODEL, model.own_params)
     recorded_model = object.__new__(_RecordedModel)
-    recorded_model.__dict__ = vars(model) | {"tape": tape, "descends": False, "examples": None}
+    recorded_model.__dict__ = vars(model) | {"tape": tape, "descends": False, "examples": None, "_x": step.x}
     vars(recorded_model).pop("_own_weights", None)
     recorded = object.__new__(_RecordedStep)
     recorded.__dict__ = vars(step) | {"tape": tape, "reports": {}, "get_model": lambda: recorded_model}

@@ -125,11 +125,8 @@ def _estimate_recent_share(experiment: Experiment, num_seen: float) -> float:
     return min(1.0, count_recent_clients(experiment.scenario, experiment.process, age + 1) / num_seen)
 
 
-def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeEstimate | None) -> dict[int, int]:
-    """Estimate the bytes of RAM that a single-process run needs for its data and for its other objects.
-
-    The result is keyed by the `id` of the object that holds the memory, so that data shared by runs counts once.
-    """
+def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeEstimate | None) -> int:
+    """Estimate the bytes of RAM that a single-process run needs for its data and for its other objects."""
     trainer = experiment.trainer
     data = experiment.data
     nodes = experiment.num_nodes
@@ -138,7 +135,7 @@ def estimate_memory_footprint(experiment: Experiment, estimate: ClientStateSizeE
     # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.
     vectors = 3 * nodes + 8 + min(trainer.clients_per_call, -(-data.num_clients // nodes))
     run_bytes = memories + 8 * trainer.segments.full_layout.num_param_and_buffer_elements * vectors
-    return {id(experiment): run_bytes, id(data): getattr(data, "nbytes", 0)}  # Custom data may lack `nbytes`.
+    return run_bytes + int(getattr(data, "nbytes", 0))  # Custom data may lack `nbytes`.
 
 
 def check_local_memory_capacity(experiment: Experiment, folder: Path) -> ClientStateSizeEstimate | None:

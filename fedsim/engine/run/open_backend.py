@@ -93,7 +93,7 @@ def open_training_backend(
         log.info("engine: %s", reason)
     footprint = estimate_memory_footprint(experiment, state_estimate)
     with (
-        _counting_as_garbage(experiment, sum(footprint.values())),
+        _counting_as_garbage(experiment, footprint),
         _open_engine_backend(
             experiment, engine, folder, ray, notice or ignore_status_message, flower, fork_server, mkl_branch
         ) as grid,

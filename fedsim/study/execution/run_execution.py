@@ -82,14 +82,14 @@ from fedsim.system.files import (
     remove_temporary_files,
     reporting_disk_errors,
 )
+from fedsim.system.garbage_collection import free_finished_runs
 from fedsim.system.owned_files import require_own_state
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
     from fedsim.engine.run.run import Run
-    from fedsim.system.garbage_collection import free_finished_runs
-from fedsim.system.signals import StopSignals
+    from fedsim.system.signals import StopSignals
 
 log = logging.getLogger(__name__)
 
