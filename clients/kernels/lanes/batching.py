@@ -147,15 +147,16 @@ class LazyLaneTrainingResults:
             yield result
 
     def _train_next_lanes(self, first: int) -> dict[int, LaneResult | Exception]:
-        """Train the lane `first`, and as many of the next ones as its capacity allows."""
+        """Train the lane `first`, and as many of the next ones as fit."""
         lead = self._lanes[first]
         kernel = lead.kernel
         if isinstance(kernel, NativeKernel) and kernel.gains_from_joining():
             lanes: list[Lane] = []
             rows = 0
+            capacity = max(lead.capacity, kernel.cohort.width if kernel.has_replayed() else 0)
             for lane in islice(self._lanes, first, None):
                 is_alike = lane.kernel is kernel and lane.round == lead.round and len(lane.params) == len(lead.params)
-                if not is_alike or rows + len(lane.clients) > lead.capacity:
+                if not is_alike or rows + len(lane.clients) > capacity:
                     break
                 lanes.append(lane)
                 rows += len(lane.clients)

@@ -35,7 +35,7 @@ from fedsim.core.contracts import Vector
 log = logging.getLogger(__name__)
 
 MAX_CLIENTS = 16
-CACHE_BYTES = 1 << 22
+CACHE_BYTES = 1 << 23
 """The weights and activations of the clients that step together take about so much memory."""
 EAGER_USES = 24
 """A batch of an unusual size is recorded after so many steps, which take about as long as recording it."""
@@ -86,6 +86,7 @@ class Cohort:
 
     Attributes
     ----------
+    width : the most clients that take a step together.
     replays : how many steps were replayed, by the number of clients that took them together.
     """
 
@@ -98,7 +99,7 @@ class Cohort:
         if program.dropouts or program.batch_norms or program.statistics.size:
             self._watch.obstacle = "the model has dropout or batch normalization"
         activations = sum(node.output.example_stride for node in program.nodes) * runner.work.batch_size
-        self._width = min(MAX_CLIENTS, max(1, CACHE_BYTES // (4 * (runner.layout.size + activations))))
+        self.width = min(MAX_CLIENTS, max(1, CACHE_BYTES // (4 * (runner.layout.size + activations))))
         self._recorded: dict[Hashable, _Recorded] = {}
         self._uses: Counter[Hashable] = Counter()
         self._steady: dict[Hashable, tuple[list[_Seat], Values]] = {}
@@ -149,7 +150,7 @@ class Cohort:
         # Until a tape exists, the hooks may have side effects whose order matters.
         if self.obstacle is not None or not self._recorded:
             return 1
-        groups = -(-waiting // self._width)
+        groups = -(-waiting // self.width)
         return -(-waiting // groups)
 
     def _seat(self, member: Member, index: int, hooks_kind: Hashable) -> _Seat:
@@ -238,7 +239,11 @@ class Cohort:
         elif known[kind] != tape.operations:
             self._give_up(DIFFERS)
         else:
-            self._recorded[kind] = _Recorded(Replay(tape, outputs), report_names)
+            replay = Replay(tape, outputs)
+            self._recorded[kind] = _Recorded(replay, report_names)
+            # One client's vectors then stay in the cache, which saves more than stacking the few small operations.
+            if replay.reads_long_vectors:
+                self.width = 1
 
     def _replay(self, kind: Hashable, seats: list[_Seat]) -> list[Result]:
         recorded = self._recorded[kind]

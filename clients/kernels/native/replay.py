@@ -15,6 +15,7 @@ from fedsim.clients.kernels.step_hooks.models import ALIGNMENT
 
 MIN_STACKED_CLIENTS = 3
 """For fewer clients, stacking costs more than it saves."""
+LONG_VECTOR = 1 << 15
 
 
 class Values:
@@ -57,13 +58,15 @@ class Values:
 
 
 class Replay:
-    """Computes the `outputs` of a tape."""
+    """Computes the `outputs` of a tape. `reads_long_vectors` says that each step has PyTorch work on a large model."""
 
     def __init__(self, tape: Tape, outputs: Sequence[Value | Tensor]) -> None:
         self._examples = tape.examples
         self._outputs = outputs
         self._steady = [operation for operation in tape.calls if operation.is_steady]
         self._varying = [operation for operation in tape.calls if not operation.is_steady]
+        operands = [value for one in self._varying if one.operator is not None for value in one.list_inputs()]
+        self.reads_long_vectors = any(tape.examples[value].numel() > LONG_VECTOR for value in operands)
         self._forms: dict[Operation, Stacked] = {}
         stacked: set[Value] = set()
         for operation in tape.calls:

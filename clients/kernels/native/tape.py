@@ -68,7 +68,7 @@ class Operation:
         return [value for value in flatten_arguments(self.arguments) if isinstance(value, Value)]
 
 
-class Tape(Recorder):
+class Tape(Recorder):  # type: ignore[no-untyped-call]
     """Records while it is entered. `examples` has the tensor that each value was in this step."""
 
     def __init__(self) -> None:
