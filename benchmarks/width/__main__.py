@@ -29,7 +29,7 @@ Results = dict[str, tuple[float, Timing]]
 """The cost and the timing of each case."""
 
 
-def measure_network(cases: dict[str, Case], network: Network, cohort: int, folder: Path) -> Results:
+def measure_network(cases: dict[str, Case], network: Network, cohort: int, folder: Path, turns: int = TURNS) -> Results:
     results = {}
     baselines: dict[str, list[float]] = defaultdict(list)
     for index, (name, case) in enumerate(cases.items()):
@@ -37,11 +37,11 @@ def measure_network(cases: dict[str, Case], network: Network, cohort: int, folde
         baseline = baselines[repr(case.baseline)]
         if not baseline or index % 8 == 0:
             baseline += measure("", case.baseline, network, cohort, folder).ours
-        timing = measure(name, case, network, cohort, folder)
+        timing = measure(name, case, network, cohort, folder, turns)
         results[name] = timing.seconds / median(baseline[-2 * TURNS :]), timing
         line = f"{network.title:18} {name:28} {1e3 * timing.seconds:7.1f} ms  cost {results[name][0]:5.1f}"
         if timing.plain:
-            line += f"  speed {timing.speed:5.2f}  error {timing.error:.0e}"
+            line += f"  speed {timing.speed:5.2f}  from round 1 {timing.whole_speed:5.2f}  error {timing.error:.0e}"
         print(line, file=sys.stderr)
     return results
 
@@ -70,10 +70,14 @@ def describe(columns: dict[str, Results]) -> str:
     if len(rows) < len(names):
         text += f"\nThe other {len(names) - len(rows)} cases cost less than {CHEAP:g} on each model."
     if {"small", "large"} <= columns.keys() and {*HEADLINE} <= {*names}:
-        speeds = [columns[key][name][1].speed for key in ("small", "large") for name in HEADLINE]
+        timings = [columns[key][name][1] for key in ("small", "large") for name in HEADLINE]
+        speeds = [timing.speed for timing in timings]
+        whole = [timing.whole_speed for timing in timings]
         text += (
             "\nOn the two MLPs, the speeds of FedLC, FedNTD, MOON, FedSAM and the manual's MOON have the geometric "
-            f"mean **{geometric_mean(speeds):.2f}**, and the worst is {min(speeds):.2f}."
+            f"mean **{geometric_mean(speeds):.2f}**, and the worst is {min(speeds):.2f}. "
+            f"From round 1, with the time to record the hooks, they are "
+            f"{geometric_mean(whole):.2f} and {min(whole):.2f}."
         )
     return text.rstrip()
 
@@ -83,6 +87,7 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", metavar="CASE", help="such as moon, codec or objective:moon; default: all")
     parser.add_argument("--models", nargs="+", choices=NETWORKS, default=["small", "large", "lenet"])
     parser.add_argument("--cohort", type=int, choices=range(1, CLIENTS + 1), default=10, metavar="CLIENTS")
+    parser.add_argument("--turns", type=int, default=TURNS, help="how many turns follow the first")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -98,7 +103,9 @@ def main() -> None:
         chosen = {key: case for key, case in chosen.items() if key not in refused}
         # The first run imports what all need.
         measure("", Case({}), NETWORKS["small"], options.cohort, folder)
-        columns = {key: measure_network(chosen, NETWORKS[key], options.cohort, folder) for key in options.models}
+        columns = {
+            key: measure_network(chosen, NETWORKS[key], options.cohort, folder, options.turns) for key in options.models
+        }
     publish("Methods", describe(columns), options.save)
     if wrong := {key for results in columns.values() for key, (_, t) in results.items() if not t.error < MAX_ERROR}:
         sys.exit(f"the weights differ from the plain loop's: {', '.join(sorted(wrong))}")

@@ -31,11 +31,15 @@ MAX_ERROR = 1e-4
 
 @dataclass
 class Timing:
-    """The CPU seconds of a round in each turn, and the distance between the two sides' weights over their movement."""
+    """The CPU seconds of a round in each turn, and the distance between the two sides' weights over their movement.
+
+    `whole_speed` also counts the first turn, in which fedsim records the hooks.
+    """
 
     ours: list[float] = field(default_factory=list)
     plain: list[float] = field(default_factory=list)
     error: float = 0.0
+    whole_speed: float = 0.0
 
     @property
     def seconds(self) -> float:
@@ -46,12 +50,12 @@ class Timing:
         return float(np.median(np.divide(self.plain, self.ours)))
 
 
-def measure(name: str, case: Case, network: Network, cohort: int, folder: Path) -> Timing:
+def measure(name: str, case: Case, network: Network, cohort: int, folder: Path, turns: int = TURNS) -> Timing:
     kind = LOOPS.get(name)
     length = 1 if kind is Fisher else network.rounds
     generator = np.random.default_rng(1)
     # The first turn warms up, and the round after the last turn evaluates.
-    rounds = (1 + TURNS) * length + 1
+    rounds = (1 + turns) * length + 1
     cohorts = [sorted(generator.choice(CLIENTS, cohort, replace=False).tolist()) for _ in range(rounds)]
     data = write_data(folder, network.shape, case.targets)
     timing = Timing(error=0.0 if kind is None else compare_weights(kind, case, network, data))
@@ -60,6 +64,8 @@ def measure(name: str, case: Case, network: Network, cohort: int, folder: Path) 
 
     def end_round(round: int, metrics: Mapping[str, Any]) -> None:
         nonlocal mark
+        if not round:
+            mark = time.process_time()
         if round % length or not 0 < round < rounds:
             return
         timing.ours.append((time.process_time() - mark) / length)
@@ -73,7 +79,7 @@ def measure(name: str, case: Case, network: Network, cohort: int, folder: Path) 
     with tempfile.TemporaryDirectory(dir=folder) as out:
         run = fedsim.run(build_scenario(case, network, data, cohorts), out=Path(out, "run"), callbacks=end_round)
     assert run.status == "completed", (name, run.status)
-    return Timing(timing.ours[1:], timing.plain[1:], timing.error)
+    return Timing(timing.ours[1:], timing.plain[1:], timing.error, sum(timing.plain) / sum(timing.ours))
 
 
 def compare_weights(kind: type, case: Case, network: Network, data: Path) -> float:

@@ -19,7 +19,10 @@ LONG_VECTOR = 1 << 15
 
 
 class Values:
-    """The values of a replay for `count` clients, each converted to the other form when that is first needed."""
+    """The values of a replay for `count` clients, each converted to the other form when that is first needed.
+
+    The rows of a value in `examples` get the strides and the alignment of its example.
+    """
 
     def __init__(self, examples: dict[Value, Tensor], count: int) -> None:
         self.count = count
@@ -45,11 +48,13 @@ class Values:
         if type(argument) is not Value:
             return repeat(argument, self.count)
         if argument not in self.rows:
-            self.rows[argument] = self._unstack(self.stacks[argument], self._examples[argument])
+            self.rows[argument] = self._unstack(self.stacks[argument], self._examples.get(argument))
         return self.rows[argument]
 
-    def _unstack(self, stack: Tensor, example: Tensor) -> Sequence[Tensor]:
+    def _unstack(self, stack: Tensor, example: Tensor | None) -> Sequence[Tensor]:
         rows = stack.unbind()
+        if example is None:
+            return rows
         is_aligned = not (stack.data_ptr() - example.data_ptr()) % ALIGNMENT
         is_aligned &= not stack.stride(0) * stack.element_size() % ALIGNMENT
         if not example.ndim or (is_aligned and rows[0].stride() == example.stride()):
@@ -62,10 +67,13 @@ class Replay:
 
     def __init__(self, tape: Tape, outputs: Sequence[Value | Tensor]) -> None:
         self._examples = tape.examples
+        # The library's results do not depend on where its inputs lie.
+        by_pytorch = [operation for operation in tape.calls if operation.operator is not None]
+        self._operands = {value: tape.examples[value] for one in by_pytorch for value in one.list_inputs()}
         self._outputs = outputs
         self._steady = [operation for operation in tape.calls if operation.is_steady]
         self._varying = [operation for operation in tape.calls if not operation.is_steady]
-        operands = [value for one in self._varying if one.operator is not None for value in one.list_inputs()]
+        operands = [value for one in by_pytorch if not one.is_steady for value in one.list_inputs()]
         self.reads_long_vectors = any(tape.examples[value].numel() > LONG_VECTOR for value in operands)
         self._forms: dict[Operation, Stacked] = {}
         stacked: set[Value] = set()
@@ -81,7 +89,7 @@ class Replay:
 
     def prepare(self, steps: Sequence[Any]) -> Values:
         """Return the values that stay the same in all steps of these clients' round."""
-        values = Values(self._examples, len(steps))
+        values = Values(self._operands, len(steps))
         values.rows[STEP] = steps
         self._apply(self._steady, values)
         return values
