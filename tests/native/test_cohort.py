@@ -97,6 +97,7 @@ REPLAYED = {name: [add(term)] for name, term in TERMS.items()} | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REPLAYED)
 def test_a_replay_has_the_bits_of_the_hook_in_any_group(name):
     hooks = REPLAYED[name]
@@ -304,6 +305,7 @@ METHODS["convolutions"] = {"strategy": "moon", "model": {"name": "tests.native.t
 METHODS["augmented"] = {"strategy": "fedntd", "client": {"batch_size": 3, "augment": ["flip"]}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_the_clients_of_all_nodes_replay_a_built_in_method_together(name, scenario, run, monkeypatch):
     sizes = set()

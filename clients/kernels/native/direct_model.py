@@ -59,6 +59,7 @@ class DirectModel(NativeModel):
         self._x: Tensor | None = None
         self._x_bytes = b""
         self.own_params = self._params
+        self._own_array = self._params.numpy()
         self.descends = False
         self._has_user_hooks = not all(m.is_built_in for m in lane.batch_hooks + lane.loss_hooks + lane.gradient_hooks)
         self._has_user_loss = self._runner.loss.is_custom or not all(m.is_built_in for m in lane.loss_hooks)
@@ -100,7 +101,9 @@ class DirectModel(NativeModel):
             return super().predict(x)
         if self._has_user_loss and not passes.can_replay_head:
             return super().predict(x)
-        results = self._leaves = [result.requires_grad_() for result in self.run_own_pass(weights.body, x)]
+        results = self._leaves = [
+            result.requires_grad_() for result in self._run_pass(DirectModel.run_own_pass, weights.body, x)
+        ]
         if not self._has_user_loss:
             return passes.describe(results)
         # A hook may change these in place, which a leaf forbids.
@@ -109,11 +112,15 @@ class DirectModel(NativeModel):
         output = _Head.apply(self, passes, *inputs) if self._features else results[0].clone()  # type: ignore[no-untyped-call]
         return passes.describe([output, *self._features])
 
-    def run_own_pass(self, params: Tensor, x: Tensor) -> list[Tensor]:
-        """Return the output and the features. The activations stay for `finish_gradient`."""
+    def _run_pass(self, run: Callable[..., list[Floats]], *arguments: Any) -> list[Tensor]:
+        return list(map(copy_to_aligned_tensor, run(self, *arguments)))
+
+    def run_own_pass(self, params: Tensor, x: Tensor) -> list[Floats]:
+        """Return the output and the features, until the next pass. The activations stay for `finish_gradient`."""
         assert self._training is not None
-        self._training.whole.load(params.detach().numpy(), self._statistics)
-        return self._training.whole.forward_tensor(x)
+        network = self._training.whole
+        network.load(self._own_array if params is self.own_params else params.detach().numpy(), self._statistics)
+        return network.forward_arrays(x)
 
     def _make_leaves(self, params: Tensor) -> Weights:
         head = {} if self._training is None else self._training.view_head(params)
@@ -183,12 +190,12 @@ class DirectModel(NativeModel):
         passes = self._frozen
         if passes is None or not self.accepts(x):
             return super().predict_frozen(params, x, buffers)
-        return passes.describe(self.run_frozen_pass(params, x, buffers))
+        return passes.describe(self._run_pass(DirectModel.run_frozen_pass, params, x, buffers))
 
     def run_frozen_pass(
         self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor], *, may_have_changed: bool = True
-    ) -> list[Tensor]:
-        """Return the output and the features. `may_have_changed` says that a hook can have written to an argument."""
+    ) -> list[Floats]:
+        """Like `run_own_pass`. `may_have_changed` says that a hook can have written to an argument."""
         passes = self._frozen
         assert passes is not None
         is_batch = x is self._x and not (may_have_changed and self._take_snapshot(x) != self._x_bytes)
@@ -202,9 +209,9 @@ class DirectModel(NativeModel):
             kept = self._kept.get(key)
             if kept is not None and not (may_have_changed and kept[0] != list(map(self._take_snapshot, tensors))):
                 rows = self._distinct[1][self._part]
-                return [copy_to_aligned_tensor(table.take(rows, 0)) for table in kept[1]]
+                return [table.take(rows, 0) for table in kept[1]]
         self._load_frozen(passes, params, buffers)
-        return passes.whole.forward_tensor(x)
+        return passes.whole.forward_arrays(x)
 
     @cached_property
     def _distinct(self) -> tuple[Batch, Integers]:

@@ -279,10 +279,15 @@ class Network:
 
     def forward_tensor(self, x: Tensor) -> list[Tensor]:
         """Like `forward`, for a batch with its dropout masks. A network for training runs it in one part."""
+        return list(map(copy_to_aligned_tensor, self.forward_arrays(x)))
+
+    def forward_arrays(self, x: Tensor) -> list[Floats]:
+        """Like `forward_tensor`, but the next pass may overwrite the results."""
         size = x.shape[0]
         if self.program.vocabulary or self.program.dropouts or size > self.pass_limit:
             batch = self.draw_masks(Batch.from_tensors(x))
-            return self.forward(*batch.split(size if self._for_training else self.pass_limit))
+            parts = batch.split(size if self._for_training else self.pass_limit)
+            return [result.numpy() for result in self.forward(*parts)]
         # Copying a batch to where the last one lay takes less time than describing it to the library.
         staged = self._staged
         is_current = staged is self.arrays.get("batch")
@@ -292,7 +297,7 @@ class Network:
         assert self.memory is not None
         staged.examples.x[:] = x.numpy()
         self._run("forward")
-        return [copy_to_aligned_tensor(rows[:size]) for rows in self.memory.results]
+        return [rows[:size] for rows in self.memory.results]
 
     def backward(self, errors: Sequence[Tensor | None], gradient: Floats) -> None:
         """Write the parameters' gradient, given those of the results of `forward`."""

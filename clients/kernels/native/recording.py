@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from fedsim.clients.kernels.graphs.rehearsal import record_operations
+from fedsim.clients.kernels.native.arrays import Floats
 from fedsim.clients.kernels.native.direct_model import DirectModel, Weights
 from fedsim.clients.kernels.native.tape import MODEL, STEP, RefusingReads, Tape, Value
 from fedsim.clients.kernels.step_hooks.checks import is_finite
@@ -94,16 +95,13 @@ class _RecordedModel(DirectModel):
             self.tape.forbid(weights.head.values())
         return weights
 
-    def run_own_pass(self, params: Tensor, x: Tensor) -> list[Tensor]:
-        results: list[Tensor] = self.tape.call(DirectModel.run_own_pass, self, params, x)
-        return results
-
-    def run_frozen_pass(
-        self, params: Tensor, x: Tensor, buffers: Mapping[str, Tensor], *, may_have_changed: bool = True
-    ) -> list[Tensor]:
-        if buffers:
+    def _run_pass(self, run: Callable[..., list[Floats]], *arguments: Any) -> list[Tensor]:
+        params, x, *buffers = arguments
+        if any(buffers):
             raise self.tape.refuse("a hook runs the model with other buffers")
-        results: list[Tensor] = self.tape.call(_run_frozen_pass, self, params, x)
+        results: list[Tensor] = self.tape.call(
+            _run_frozen_pass if buffers else run, self, params, x, returns_arrays=True
+        )
         return results
 
     def finish_gradient(self, gradients: Sequence[Tensor | None]) -> Tensor:
@@ -117,8 +115,8 @@ class _RecordedModel(DirectModel):
         return results
 
 
-def _run_frozen_pass(model: DirectModel, params: Tensor, x: Tensor) -> list[Tensor]:
-    return DirectModel.run_frozen_pass(model, params, x, {}, may_have_changed=False)
+def _run_frozen_pass(model: DirectModel, params: Tensor, x: Tensor) -> list[Floats]:
+    return model.run_frozen_pass(params, x, {}, may_have_changed=False)
 
 
 def _differentiate_task(model: DirectModel, params: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor] | None:

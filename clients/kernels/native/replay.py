@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from fedsim.clients.kernels.native.arrays import Floats, allocate
 from fedsim.clients.kernels.native.stacking import Stacked, fill_in, find_stacked_form, keeps_bits
 from fedsim.clients.kernels.native.tape import MODEL, STEP, Operation, Tape, Value, copy_like
 from fedsim.clients.kernels.step_hooks.models import ALIGNMENT
@@ -80,6 +81,7 @@ class Replay:
         for operation in tape.calls:
             if (form := find_stacked_form(operation, tape.examples, stacked)) is not None:
                 self._forms[operation] = form
+            if form is not None or operation.returns_arrays:
                 stacked.update(operation.results)
         self._forms_by_count: dict[int, dict[Operation, Stacked]] = {}
         last_readers = {value: operation for operation in self._varying for value in operation.list_inputs()}
@@ -124,8 +126,18 @@ class Replay:
             else:
                 rows = list(map(operation.function, *map(values.read_rows, operation.arguments)))
                 columns = zip(*rows, strict=True) if operation.returns_list else [rows]
-                # A function that returns None has no results.
-                values.rows.update(zip(operation.results, columns, strict=False))
+                if operation.returns_arrays:
+                    values.stacks.update(zip(operation.results, map(_stack_arrays, columns), strict=True))
+                else:
+                    # A function that returns None has no results.
+                    values.rows.update(zip(operation.results, columns, strict=False))
             for value in self._freed[operation]:
                 values.rows.pop(value, None)
                 values.stacks.pop(value, None)
+
+
+def _stack_arrays(rows: Sequence[Floats]) -> Tensor:
+    stack = allocate(len(rows) * rows[0].size).reshape(len(rows), *rows[0].shape)
+    for client, row in enumerate(rows):
+        stack[client] = row
+    return torch.from_numpy(stack)

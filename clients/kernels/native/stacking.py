@@ -31,6 +31,8 @@ _ELEMENTWISE = {
     *("eq", "ne", "lt", "le", "gt", "ge", "logical_and", "logical_or", "logical_not", "bitwise_not", "where"),
     *("masked_fill", "clamp", "clamp_min", "clamp_max", "relu", "threshold_backward"),
 }
+_NO_REDUCTION = 0
+_MEAN = 1
 _COPIES = {"gather", "stack", "cat"}
 _SOFTMAXES = {"_softmax", "_log_softmax", "_softmax_backward_data", "_log_softmax_backward_data"}
 _SUMS = {"sum", "mean", "linalg_vector_norm", "scatter_add", *_SOFTMAXES}
@@ -49,6 +51,8 @@ def find_stacked_form(operation: Operation, examples: Mapping[Value, Tensor], st
         form = _stack_elementwise(operation, examples)
     elif name in _COPIES | _SUMS and all(value in stacked or examples[value].is_contiguous() for value in inputs):
         form = _stack_along_axis(operation, examples)
+    elif operator is aten.nll_loss_backward.default:
+        form = _stack_loss_gradient(operation, examples)
     else:
         return None
 
@@ -185,6 +189,21 @@ def _stack_elementwise(operation: Operation, examples: Mapping[Value, Tensor]) -
         return function(*aligned)
 
     return apply if padded else function
+
+
+def _stack_loss_gradient(operation: Operation, examples: Mapping[Value, Tensor]) -> Stacked | None:
+    """The gradient of a batch's mean is that of the single losses, each with the same share."""
+    _, logs, labels, class_weights, reduction, _, _ = operation.arguments
+    is_plain_mean = class_weights is None and reduction == _MEAN
+    if not (is_plain_mean and isinstance(logs, Value) and isinstance(labels, Value) and examples[logs].ndim == 2):
+        return None
+
+    def apply(error: Tensor, logs: Tensor, labels: Tensor, _: None, __: int, ignored: int, count: Tensor) -> Any:
+        shares = (error / count).repeat_interleave(labels.shape[1])
+        flat = operation.operator(shares, logs.flatten(0, 1), labels.flatten(), None, _NO_REDUCTION, ignored, count[0])
+        return flat.view(logs.shape)
+
+    return apply
 
 
 def _stack_along_axis(operation: Operation, examples: Mapping[Value, Tensor]) -> Stacked | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedsim.clients.kernels.graphs.rehearsal import NotReplayableError, Recorder, flatten_arguments
+from fedsim.clients.kernels.native.arrays import copy_to_aligned_tensor
 from fedsim.clients.kernels.step_hooks.models import ALIGNMENT
 
 READS_VALUE = "the step reads a tensor's values in Python, as `.item()` or a branch on a tensor does"
@@ -54,6 +55,7 @@ class Operation:
     results : the value of each tensor that `function` returns.
     returns_list : whether it returns a sequence, and not a single tensor or None.
     is_steady : whether the results are the same in all steps of a client's round.
+    returns_arrays : whether it returns NumPy's arrays, which its next call for the same client overwrites.
     """
 
     function: Callable[..., Any]
@@ -63,6 +65,7 @@ class Operation:
     results: tuple[Value, ...]
     returns_list: bool
     is_steady: bool
+    returns_arrays: bool = False
 
     def list_inputs(self) -> list[Value]:
         return [value for value in flatten_arguments(self.arguments) if isinstance(value, Value)]
@@ -113,13 +116,16 @@ class Tape(Recorder):  # type: ignore[no-untyped-call]
             self._add(read, None, (STEP,), {}, example, is_steady=True)
         return example
 
-    def call(self, function: Callable[..., Any], model: object, *arguments: Any) -> Any:
+    def call(self, function: Callable[..., Any], model: object, *arguments: Any, returns_arrays: bool = False) -> Any:
         """Return `function(model, *arguments)`. A replay calls it too, with each client's own model."""
         with self.paused():
             recorded = self._record_arguments(arguments)
             self.operations.append((function.__name__, *map(self._describe, flatten_arguments(arguments))))
             result = function(model, *arguments)
+            if returns_arrays:
+                result = list(map(copy_to_aligned_tensor, result))
             self._add(function, None, (MODEL, *recorded), {}, result, is_steady=False)
+            self.calls[-1] = replace(self.calls[-1], returns_arrays=returns_arrays)
             self._own(result)
         return result
 
