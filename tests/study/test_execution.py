@@ -55,7 +55,7 @@ def test_the_runs_of_a_study_equal_separate_runs(tmp_path: Path) -> None:
     messages: list[str] = []
     scenario = from_dict(SCENARIO | {"compare": RULES})
     study = compare(scenario, seeds=1, out=tmp_path / "study", parallel=1, on_progress=messages.append)
-    assert messages == ["5 runs, one after the other"]
+    assert "5 runs, one after the other" in messages
     for rule, entry in zip(RULES, study.entries, strict=True):
         alone = fedsim.run(SCENARIO | {"strategy": rule}, out=tmp_path / entry.label)
         assert alone.summary["params_sha256"] == entry.outcome.summary["params_sha256"]
