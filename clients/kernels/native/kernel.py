@@ -111,7 +111,9 @@ class NativeKernel:
                 params, clients, adjustments = request
                 rows = slice(len(members), len(members) + len(clients))
                 lane = self._open_lane(request, round, slots[rows], earlier_steps)
-                lane.hooks = stack.enter_context(open_step_hooks(runner, adjustments, params, clients, round))
+                is_nested = bool(lanes) and _list_hooks(adjustments) == _list_hooks(requests[0].adjustments)
+                hooks = open_step_hooks(runner, adjustments, params, clients, round, is_nested=is_nested)
+                lane.hooks = stack.enter_context(hooks)
                 losses = np.zeros(len(clients))
                 lanes.append((lane, deltas[rows], losses))
                 for row, delta in enumerate(deltas[rows]):
@@ -182,6 +184,10 @@ class NativeKernel:
         stored, steps = unflatten_optimizer_state(state, size, vectors)
         slots[:] = stored.reshape(count, -1)
         return slots, None if steps is None else torch.from_numpy(steps)
+
+
+def _list_hooks(adjustments: TrainingAdjustments) -> list[int]:
+    return [id(hook) for hook, _ in adjustments.step_hooks]
 
 
 def _build_result(

@@ -120,9 +120,10 @@ class Replay:
         for operation in operations:
             if (form := forms.get(operation)) is not None:
                 stacks = form(*fill_in(operation.arguments, values.read_stack))
-                values.stacks.update(
-                    zip(operation.results, stacks if operation.returns_list else [stacks], strict=True)
-                )
+                if operation.returns_list:
+                    values.stacks.update(zip(operation.results, stacks, strict=True))
+                else:
+                    values.stacks[operation.results[0]] = stacks
             else:
                 rows = list(map(operation.function, *map(values.read_rows, operation.arguments)))
                 columns = zip(*rows, strict=True) if operation.returns_list else [rows]

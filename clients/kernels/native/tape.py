@@ -82,6 +82,7 @@ class Tape(Recorder):  # type: ignore[no-untyped-call]
         self.is_paused = False
         self._values: dict[tuple[Any, ...], Value] = {}
         self._steady: set[Value] = set()
+        self._results: dict[Hashable, tuple[Value, ...]] = {}
         self._recorded_storages: set[int] = set()
         # The tensors keep their memory from being used again.
         self._own_storages: dict[int, Tensor] = {}
@@ -181,8 +182,16 @@ class Tape(Recorder):  # type: ignore[no-untyped-call]
             self._own(result)
         elif isinstance(result, Tensor) and _locate(result) in self._values:
             return result
+        # An operation that the step repeats on the same values is replayed once.
+        lengths = [len(part) for part in arguments if isinstance(part, list)]
+        key = func, self.operations[-1], *kwargs, *lengths
+        if key in self._results:
+            self._values.update(zip(map(_locate, flatten_arguments([result])), self._results[key], strict=True))
+            self._recorded_storages.update(filter(None, map(_get_storage, flatten_arguments([result]))))
+            return result
         inputs = [value for value in flatten_arguments(arguments) if isinstance(value, Value)]
         self._add(function, func, arguments, kwargs, result, is_steady=self._steady.issuperset(inputs))
+        self._results[key] = self.calls[-1].results
         return result
 
     def _check(

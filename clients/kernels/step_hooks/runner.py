@@ -33,8 +33,13 @@ def open_step_hooks(
     params: Parameters | Tensor,
     clients: Ids,
     round: int,
+    *,
+    is_nested: bool = False,
 ) -> Iterator[LaneHooks | None]:
-    """Provide the step hooks of a lane that starts from `params`, or None if there are none."""
+    """Provide the step hooks of a lane that starts from `params`, or None if there are none.
+
+    `is_nested` says that another lane with the same hooks is open, and guards the generators and the module.
+    """
     if not adjustments.step_hooks:
         yield None
         return
@@ -42,6 +47,9 @@ def open_step_hooks(
     if runner.device.type != "cpu":
         runner.module.to(runner.device)
     hooks = LaneHooks(runner, adjustments, params, clients, round)
+    if is_nested:
+        yield hooks
+        return
     with ExitStack() as stack:
         if hooks.runs_user_code:
             stack.enter_context(random_generators.restoring_generators(runner.device))
