@@ -103,7 +103,7 @@ class NativeKernel:
         """Train some lanes together, or return None if they must train in turn. Only a single lane can have a state."""
         runner = self._space.runner
         slots, earlier_steps = self._load_optimizer_state(len(deltas), optimizer_state)
-        lanes = []
+        lanes: list[tuple[Lane, Floats, Vector]] = []
         members: list[Member] = []
         self._prepare_hooks()
         with ExitStack() as stack:
