@@ -33,8 +33,13 @@ def open_step_hooks(
     params: Parameters | Tensor,
     clients: Ids,
     round: int,
+    *,
+    is_nested: bool = False,
 ) -> Iterator[LaneHooks | None]:
-    """Provide the step hooks of a lane that starts from `params`, or None if there are none."""
+    """Provide the step hooks of a lane that starts from `params`, or None if there are none.
+
+    `is_nested` says that another lane with the same hooks is open, and guards the generators and the module.
+    """
     if not adjustments.step_hooks:
         yield None
         return
@@ -42,6 +47,9 @@ def open_step_hooks(
     if runner.device.type != "cpu":
         runner.module.to(runner.device)
     hooks = LaneHooks(runner, adjustments, params, clients, round)
+    if is_nested:
+        yield hooks
+        return
     with ExitStack() as stack:
         if hooks.runs_user_code:
             stack.enter_context(random_generators.restoring_generators(runner.device))
@@ -78,7 +86,7 @@ class LaneHooks(LaneInputs):
         used = positions[: batch[0].shape[0]]
         step = self.step_type(self, row, number, lr, *batch, used, get_model, known_is_last=is_last)
         if self.batch_hooks:
-            self._seed_generators(step, "batch hooks")
+            self.seed_generators(step, "batch hooks")
             step.run_batch_hooks(self.batch_hooks)
             self.add_reports([row], {name: value[None] for name, value in step.reports.items()})
         return step
@@ -89,7 +97,7 @@ class LaneHooks(LaneInputs):
             return None
         return rng.derive_rng_key(self.runner.seed, purpose, step.round, step.client, step.number)
 
-    def _seed_generators(self, step: Step, purpose: str) -> None:
+    def seed_generators(self, step: Step, purpose: str) -> None:
         if (key := self.derive_key(step, purpose)) is not None:
             random_generators.seed_global_generators(key, self.runner.device)
 
@@ -103,7 +111,7 @@ class LaneHooks(LaneInputs):
 
     def _run_pass(self, step: Step, compute: Callable[[Step], Result]) -> Result:
         # This is the key with which `SequentialKernel` seeds a module, so hooks change no dropout mask.
-        self._seed_generators(step, "draws")
+        self.seed_generators(step, "draws")
         step = step.copy_with(reports={})
         result = compute(step)
         assert isinstance(step.row, int)
