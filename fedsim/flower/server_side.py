@@ -24,7 +24,7 @@ import numpy as np
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAvg
 
-from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Population, Rule, ScenarioError
+from fedsim.core import EnvironmentInfo, LocalTrainingConfig, Population, Rule, ScenarioError, Strategy
 from fedsim.core.client_names import ClientNames
 from fedsim.core.contracts import compute_objective_weights
 from fedsim.core.strategy_traits import read_traits
@@ -336,7 +336,7 @@ def _read_client(scenario: Scenario, client: Mapping[str, Any]) -> LocalTraining
 
 
 def _build_minimal_scenario(
-    name: str | Rule | Gossip, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
+    name: str | Strategy, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
 ) -> Scenario:
     """Build a placeholder scenario in order to validate an aggregation rule and a client participation process."""
     return from_dict(
