@@ -51,7 +51,8 @@ CASES = {
     **{
         name: {"strategy": {"name": name, **OPTIONS.get(name, {})}, **NEEDS.get(name, {})}
         for name, cls in list_strategies().items()
-        if not issubclass(cls, PeerRule)  # Gossip rejects `evaluate.clients`.
+        # Gossip rejects `evaluate.clients`, and `auto` stands for FedAvg.
+        if not issubclass(cls, PeerRule) and name != "auto"
     },
     **{
         f"+{name}": {"strategy": {"name": "fedavg", "correction": {"name": name}}, **NEEDS.get(name, {})}

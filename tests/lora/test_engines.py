@@ -85,7 +85,11 @@ OPTIONS = {
     "ifca": {"clusters": 2, "inner": {"name": "fedstale"}},
 }
 OTHERS = {
-    **{name: {"strategy": {"name": name, **OPTIONS.get(name, {})}} for name in get_catalog() if name != "fedbuff"},
+    **{
+        name: {"strategy": {"name": name, **OPTIONS.get(name, {})}}
+        for name in get_catalog()
+        if name not in ("auto", "fedbuff")
+    },
     **{f"correction {name}": {"strategy": {"name": "fedavg", "correction": {"name": name}}} for name in corrections()},
     **{process["kind"]: {"participation": process} for process in PROCESSES},
     "buffered": {"server": {"kind": "buffered", "concurrency": 4, "buffer": 2}, "participation": {"kind": "full"}},

@@ -59,7 +59,8 @@ def list_rules():
         for name, cls in catalog.items():
             options = [option for option, spec in get_config_keys(cls).items() if holds_numbers(spec.annotation)]
             marks = () if name in ("clustered", "fedsteer", "fedvarp") else pytest.mark.full
-            if options and name != "stock":
+            # A stored run never has the strategy `auto`.
+            if options and name not in ("auto", "stock"):
                 yield pytest.param(key, name, options, id=f"{key}={name}", marks=marks)
 
 

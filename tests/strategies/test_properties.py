@@ -286,7 +286,12 @@ INACTIVE_OPTIONS = {"server_noise", "dp_delta", "staleness.exponent", "server_op
 
 
 # Scripted clients take no local steps. The traces in `local_methods` check the options of these hooks.
-SCRIPTABLE = {name: type(rule) for name, rule in RULES.items() if not hasattr(rule, "hook_class") and name != "fedcm"}
+# The options of `auto` are FedAvg's.
+SCRIPTABLE = {
+    name: type(rule)
+    for name, rule in RULES.items()
+    if not hasattr(rule, "hook_class") and name not in ("auto", "fedcm")
+}
 
 
 @pytest.mark.slow
