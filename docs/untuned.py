@@ -26,7 +26,7 @@ RULES = {"fedavg": "FedAvg", "fedstale_recent": "FedStale-recent"}
 RULE = RULES[Auto().expand().name]
 NEW_TASKS = "untuned"
 RATES = "untuned-rates"
-REFUSED = ("privacy noise", "pretrained")
+REFUSED = ("regression", "privacy noise", "pretrained")
 SHORTER = "Untuned with shorter steps"
 DRAWN = {
     "Photos": ("fleet-phones", "fleet-skype"),

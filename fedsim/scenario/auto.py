@@ -66,8 +66,8 @@ def find_refusals(auto: Auto, sections: Mapping[str, Any]) -> ProblemIterator:
     is_untried_start = model.is_custom_module and model.initial_weights_source is not None
     if not isinstance(auto.server_optimizer, FixedMuon):
         yield ("strategy", "server_optimizer"), f"auto uses fixed_muon; for another, set name: {auto.expand().name}"
-    elif sections["privacy"] is not None or auto.server_noise:
-        yield ("strategy",), f"auto trails tuning under privacy noise; {TUNE_INSTEAD}"
+    elif sections["privacy"] is not None:
+        yield ("strategy",), f"auto can trail tuning under privacy noise; {TUNE_INSTEAD}"
     elif isinstance(model, HuggingFace) or find_lora(model) is not None or is_untried_start:
         yield ("strategy",), f"auto knows no step length that suits every pretrained model; {TUNE_INSTEAD}"
 

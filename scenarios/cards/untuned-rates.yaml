@@ -8,7 +8,7 @@ name: untuned-rates
 seed: 101
 rounds: 100
 
-client: {local_steps: 5, batch_size: 16}
+client: {local_steps: 5, batch_size: 16, lr: 0.01, clip_norm: 10}
 
 participation: {kind: markov, probabilities: {law: two_level, share: 0.5, high: 0.3, low: 0.1}, activation: 0.05}
 
@@ -25,12 +25,17 @@ across:
       model: {name: mlp, hidden: [64]}
       task: {loss: mse, score: r2}
 
+server: {average_rounds: 10}
+
+# The values of `auto` are written out, because it refuses the regression.
+strategy: {name: fedstale_recent, server_optimizer: {kind: fixed_muon}}
+
 compare:
-  - {name: Its own rates, strategy: auto}
-  - {name: Clients at 0.001, strategy: auto, client: {lr: 0.001}}
-  - {name: Clients at 0.1, strategy: auto, client: {lr: 0.1}}
-  - {name: Server at 0.1, strategy: {name: auto, server_lr: 0.1}}
-  - {name: Server at 10, strategy: {name: auto, server_lr: 10}}
+  - {name: Its own rates, client: {lr: 0.01}}
+  - {name: Clients at 0.001, client: {lr: 0.001}}
+  - {name: Clients at 0.1, client: {lr: 0.1}}
+  - {name: Server at 0.1, strategy: {server_lr: 0.1}}
+  - {name: Server at 10, strategy: {server_lr: 10}}
 
 evaluate: {every: 100, update_variance: false}
 

@@ -22,7 +22,7 @@ def test_a_new_scenario_is_valid_and_named(capsys: pytest.CaptureFixture[str]) -
     assert main(["new", "my study"]) == 0
     assert "wrote my-study.yaml" in capsys.readouterr().out
     scenario = load("my-study.yaml")
-    assert (scenario.name, scenario.data.dataset, scenario.strategy.name) == ("my study", "digits", "fedavg")
+    assert (scenario.name, scenario.data.dataset, scenario.strategy.name) == ("my study", "digits", "fedstale_recent")
     assert (scenario.strategy.server_optimizer.kind, scenario.client.lr) == ("fixed_muon", 0.01)
     assert main(["validate", "my-study.yaml"]) == 0
 

@@ -51,7 +51,7 @@ CASES = {
     **{
         name: {"strategy": {"name": name, **OPTIONS.get(name, {})}, **NEEDS.get(name, {})}
         for name, cls in list_strategies().items()
-        # Gossip rejects `evaluate.clients`, and `auto` stands for FedAvg.
+        # Gossip rejects `evaluate.clients`, and `auto` stands for FedStale-recent.
         if not issubclass(cls, PeerRule) and name != "auto"
     },
     **{

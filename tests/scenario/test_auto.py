@@ -24,7 +24,7 @@ BASE = {
     "engine": {"kind": "serial", "nodes": 1},
 }
 AUTO = BASE | {"strategy": "auto"}
-RULE = {"name": "fedavg", "server_optimizer": {"kind": "fixed_muon"}}
+RULE = {"name": "fedstale_recent", "server_optimizer": {"kind": "fixed_muon"}}
 WRITTEN = BASE | {"strategy": RULE, "client": {"lr": 0.01, "clip_norm": 10}, "server": {"average_rounds": 3}}
 SMALL_STUDY = {"seeds": 1, "parallel": 1}
 
@@ -130,6 +130,12 @@ def test_few_examples_and_unscaled_inputs_are_refused_before_training(rows, scal
     assert not [*tmp_path.rglob("rounds.csv")]
 
 
+def test_a_regression_is_refused(tmp_path):
+    table = draw_table(2000)
+    with pytest.raises(ScenarioError, match=r"regressions.*tune: auto"):
+        fedsim.run(AUTO | {"data": {"dataset": table[["x"]].assign(label=table.x**2), "clients": 4}}, out=tmp_path)
+
+
 @pytest.mark.slow
 def test_ids_are_not_taken_for_unscaled_inputs(tmp_path):
     data = {"dataset": draw_table(2000), "ids": ["item"], "clients": 4}
@@ -165,8 +171,12 @@ def test_a_flower_deployment_runs_it_on_an_open_fleet(given, written):
 
 
 @pytest.mark.slow
-def test_new_writes_it_for_a_large_table(tmp_path, monkeypatch):
+def test_new_writes_it_to_classify_a_large_table(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    table = draw_table(13_000)
+    table[["x"]].assign(label=np.random.default_rng(1).normal(table.x)).to_csv("r.csv", index=False)
+    assert main(["new", "r", "--data", "r.csv", "--label", "label"]) == 0
+    assert load("r.yaml").strategy.server_optimizer.kind == "momentum"
     draw_table(13_000, 500).drop(columns="item").to_csv("t.csv", index=False)
     assert main(["new", "t", "--data", "t.csv", "--label", "label"]) == 0
     assert load("t.yaml").strategy.server_optimizer.kind == "fixed_muon"

@@ -286,7 +286,7 @@ INACTIVE_OPTIONS = {"server_noise", "dp_delta", "staleness.exponent", "server_op
 
 
 # Scripted clients take no local steps. The traces in `local_methods` check the options of these hooks.
-# The options of `auto` are FedAvg's.
+# The options of `auto` are FedStale-recent's.
 SCRIPTABLE = {
     name: type(rule)
     for name, rule in RULES.items()

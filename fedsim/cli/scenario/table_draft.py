@@ -32,6 +32,7 @@ from fedsim.data.reading.table_parsing import (
 from fedsim.data.table_dates import find_dates
 from fedsim.data.table_survey import ColumnContent, survey_column
 from fedsim.data.time_split import LeakError, compare_held_out_labels
+from fedsim.engine.experiment.auto_data import is_regression
 from fedsim.engine.trained.unseen_tests import without_warnings
 from fedsim.scenario import Scenario, from_dict
 from fedsim.scenario.loading import load_section
@@ -279,7 +280,7 @@ class TableDraft:
         training: dict[str, Any] = {"local_steps": 4, "batch_size": 32, "weight_decay": float(f"{1 / rows:.0e}")}
         # `auto` needs scaled inputs.
         has_own_scale = not self.given.keys().isdisjoint(("normalise", "normalize"))
-        if rows >= MIN_ROWS_FOR_AUTO and not has_own_scale:
+        if rows >= MIN_ROWS_FOR_AUTO and not has_own_scale and not is_regression(data):
             strategy: Entry = {"name": "auto", "weights": "examples"}, "one run without tuning"
         else:
             training |= {"lr": 0.05, "clip_norm": 2, "schedule": {"kind": "cosine", "rounds": "${rounds}"}}
