@@ -37,7 +37,7 @@ across:
       privacy: {kind: dp_sgd, clip: 1.0, noise: 1.1}
     - name: pretrained
       rounds: 20
-      data: {dataset: "fedsim.cards.tasks:speakers", text: text, max_length: 20, clients: 10}
+      data: {dataset: "fedsim.cards.tasks:speakers", text: text, label: label, max_length: 20, clients: 10}
       model:
         name: huggingface
         path: sentence-transformers/all-MiniLM-L6-v2
