@@ -56,6 +56,8 @@ _OPEN_ENDINGS = {
 }
 _RATE_NAMES = {"client.lr": "client rate", "strategy.server_lr": "server rate"}
 
+CHOSEN_BY_AUTO = "`auto` needs no tuning; to tune it, list it under `tune.entries`"
+
 
 def name_open_keys(keys: Sequence[str]) -> str:
     """Return what tables say of a choice that is not bracketed.

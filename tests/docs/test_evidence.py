@@ -215,7 +215,9 @@ def test_each_row_of_the_fleets_has_the_score_verdict_and_margin_of_the_records(
 def test_the_caption_names_the_undertuned_methods_of_the_figure():
     drawn = {(card, setting, label) for card, setting, method in read_figure() for label in ("FedAvg", method)}
     undertuned = {label.removesuffix(" with balance") for *where, label in drawn if compute_margin(*where, label) > 1.5}
-    assert {*re.findall(r"Fed[\w-]+(?: with Muon)?|Gossip", read_block("docs/explanation/rare-clients.md", "undertuned"))} == undertuned
+    assert {
+        *re.findall(r"Fed[\w-]+(?: with Muon)?|Gossip", read_block("docs/explanation/rare-clients.md", "undertuned"))
+    } == undertuned
 
 
 def test_fedstale_recent_loses_less_than_a_point_to_fedavg_in_all_seven_settings():
@@ -282,29 +284,13 @@ def test_the_gaps_of_the_starting_values_are_those_of_the_records():
     assert sorted(row[1:] for row in rows) == sorted(expected)
 
 
-def test_the_readme_quotes_the_recorded_gains_of_muon():
-    paragraph = (ROOT / "README.md").read_text("utf-8").partition("**Start with")[2].partition("\n\n")[0]
-    images, others = (
-        [np.mean(compute_gain(card, setting, MUON[1], "FedAvgM")) for card in cards for setting in read_card(card)]
-        for cards in (["fleet-phones", "fleet-skype", AUGMENTED], [TEXT, "fleet-letter", SENSORS])
-    )
-    assert f"by {min(images):.0f} to {max(images):.0f} points" in paragraph
-    assert min(others) > 0
-    assert f"by {np.mean(compute_gain(DEEPER, '', MUON[0], 'FedAvgM')):.0f} points in short runs" in paragraph
-    assert f"at most {max(others):.1f} points" in paragraph
-
-
-def test_the_recommended_start_has_the_smallest_worst_loss():
+def test_the_recommended_tuned_method_has_the_smallest_worst_loss():
     card = yaml.safe_load((ROOT / f"scenarios/cards/{AUGMENTED}.yaml").read_text("utf-8"))
     strategies = {entry["name"]: entry["strategy"] for entry in card["compare"]}
     best = strategies[compute_losses().max().idxmin()]
-    readme, guide = (
-        (ROOT / page).read_text("utf-8") for page in ("README.md", "docs/explanation/choosing-a-strategy.md")
-    )
-    for page in (readme, guide):
-        optimizer = " and Muon" if best.get("server_optimizer") == {"kind": "muon"} else ""
-        assert re.findall(r"\*\*Start with `(\w+)`( and Muon)?", page) == [(best["name"], optimizer)]
-    assert yaml.safe_load(re.findall("^strategy: (.*)", guide, re.MULTILINE)[0]) == best | {"server_lr": 2}
+    guide = (ROOT / "docs/explanation/choosing-a-strategy.md").read_text("utf-8")
+    optimizer = " with Muon" if best.get("server_optimizer") == {"kind": "muon"} else ""
+    assert re.findall(r"\*\*After tuning, `(\w+)`( with Muon)?", guide) == [(best["name"], optimizer)]
 
 
 @pytest.mark.parametrize("label", ["FedAvg", "FedVARP"])

@@ -490,3 +490,13 @@ def test_the_trained_module_survives_torch_save(models, rows, options):
     torch.save(module, "model.pt")
     loaded = torch.load("model.pt", weights_only=False)
     torch.testing.assert_close(loaded.state_dict(), module.state_dict(), rtol=0, atol=0)
+
+
+def test_a_frame_of_texts_needs_its_label_for_a_classifier(models, rows):
+    import pandas as pd
+
+    frame = pd.read_json("train.jsonl", lines=True).rename(columns={"stars": "label"})
+    scenario = create_scenario(models("bert"), CLASSIFY) | {"data": {"dataset": frame, "text": "review", "clients": 2}}
+    with pytest.raises(ScenarioError, match=r"data\.label"):
+        fedsim.run(scenario, out="unlabeled")
+    assert "test_accuracy" in fedsim.run(scenario, data__label="label", out="labeled").final

@@ -9,10 +9,10 @@ from torch import nn
 
 import fedsim
 import fedsim.flower
+from fedsim.analysis.tuning import CHOSEN_BY_AUTO
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, get_value_sources, load, override, scenario_hash
-from fedsim.study.tuning.planning import CHOSEN_BY_AUTO
 from tests.flower.superlink import SuperLink, deploy, descend
 
 BASE = {
@@ -150,6 +150,7 @@ def test_a_comparison_tunes_it_only_if_asked(entries, tmp_path):
     tuning = fedsim.compare(scenario, out=tmp_path, **SMALL_STUDY).tuning
     assert tuning.best_settings_by_method.keys() == {"fedavgm", *entries}
     assert (CHOSEN_BY_AUTO in tuning.skip_reasons.values()) == (not entries)
+    assert "fixed_muon" in (tmp_path / "comparison.html").read_text().partition("fedsim.flower.strategy(")[2]
 
 
 @pytest.mark.slow

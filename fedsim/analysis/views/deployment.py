@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import TYPE_CHECKING, Any
 
+from fedsim.analysis.tuning import CHOSEN_BY_AUTO
 from fedsim.core import LocalTrainingConfig, Rule, Strategy
 from fedsim.core.addresses import hide_address_password
 from fedsim.core.config.serialization import get_config_options, serialize_config_value
@@ -29,16 +30,17 @@ _TAGS = ("name", "kind")
 
 
 def describe_deployments(comparison: ComparisonStatistics) -> dict[str, str]:
-    """Return, by name, the ServerApp's code and the clients' settings for each tuned method that can be deployed."""
+    """Return, by name, the ServerApp's code and the clients' settings for each deployable tuned method or `auto`."""
     results = comparison._results
     code = {}
-    for label in comparison.tuning.best_settings_by_method if comparison.tuning else ():
+    if (tuning := comparison.tuning) is None:
+        return {}
+    autos = [label for (label, _), reason in tuning.skip_reasons.items() if reason == CHOSEN_BY_AUTO]
+    for label in dict.fromkeys([*tuning.best_settings_by_method, *autos]):
         run = next(iter(results.counted[label].values()), None)
         scenario = None if run is None else parse_yaml_text(run.row.scenario)
         rule = comparison.strategies[label]
-        sends_rate = (
-            comparison.tuning is None or comparison.tuning.skip_reasons.get((label, "client.lr")) != IGNORED_BY_APP
-        )
+        sends_rate = tuning.skip_reasons.get((label, "client.lr")) != IGNORED_BY_APP
         if run is not None and scenario and _is_deployable(rule, scenario):
             code[results.titles[label]] = _write_code(rule, scenario, run.row.summary["clients"], sends_rate=sends_rate)
     return code

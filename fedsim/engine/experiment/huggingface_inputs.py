@@ -91,6 +91,9 @@ def _pad_for_classifier(data: Partitioned, traits: ModelTraits) -> Partitioned:
 
 
 def _tokenize_text_dataset(model: HuggingFace, data: UntokenizedTextData, pad_id: int) -> Partitioned:
+    # Validation cannot check a frame's columns, as it does a file's.
+    if model.head != "causal_lm" and not data.label:
+        raise ScenarioError(f"data.label: is required for {model.head}: name the column to predict")
     encoder = TextEncoder(model, data.max_length)
     if model.head == "causal_lm":
         tokens = encoder.encode_language_model_inputs(data.texts)

@@ -14,7 +14,7 @@ from itertools import islice
 from math import prod
 from typing import Annotated, Any, get_args, get_origin
 
-from fedsim.analysis.tuning import MOMENTUM
+from fedsim.analysis.tuning import CHOSEN_BY_AUTO, MOMENTUM
 from fedsim.analysis.views.table import format_settings
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.input_files import HashedInputFile
@@ -47,7 +47,6 @@ TUNING_SEED_OFFSET = 100_000
 TUNABLE_SECTIONS = ("strategy", "client", "uplink", "memory")
 """The sections that can be tuned per method. All others describe the setting, which the methods share."""
 FIXED_BY_SETTING = "the setting under `across` fixes it"
-CHOSEN_BY_AUTO = "`auto` needs no tuning; to tune it, list it under `tune.entries`"
 
 
 @dataclass(frozen=True)
