@@ -88,8 +88,9 @@ def test_the_untuned_runs_have_the_data_and_the_cohorts_of_the_tuned_ones():
 def test_the_tables_have_the_losses_of_the_records(block, compare):
     header, rows = read_table(REPORT, f"untuned {block}")
     for rule in RULES:
-        shown = [row[header.index(f"loss of {rule}")].split()[0] for row in rows]
-        assert sorted(shown) == sorted(f"{loss:+z.1f}" for loss in list_losses(compare(), rule))
+        shown = [float(row[header.index(f"loss of {rule}")].split()[0]) for row in rows]
+        # The table rounds to one decimal.
+        assert sorted(shown) == pytest.approx(sorted(list_losses(compare(), rule)), abs=0.05 + 1e-9)
 
 
 @pytest.mark.parametrize("page", ["README.md", GUIDE, REPORT])
