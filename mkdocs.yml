@@ -174,6 +174,7 @@ nav:
           - Marks on bias and variance: reference/marks.md
   - Reports:
       - The benchmark of rare clients: cards/benchmark.md
+      - One run without tuning: cards/untuned.md
       - Published numbers: cards/published-numbers.md
       - Smaller experiments: cards/smaller-experiments.md
       - Claims per card: cards/claims.md

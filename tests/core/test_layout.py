@@ -8,6 +8,8 @@ from collections.abc import Iterator, Mapping
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 TOPS = {
     "fedsim": ROOT / "fedsim",
@@ -48,6 +50,7 @@ def _imported(path: Path, modules: Mapping[str, Path]) -> set[str]:
     return found & set(modules)
 
 
+@pytest.mark.slow
 def test_the_packages_import_in_layers_without_an_exception_and_the_modules_without_a_cycle() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     depths = {name.strip(): depth for depth, layer in enumerate(contracts[0]["layers"]) for name in layer.split("|")}

@@ -1,4 +1,4 @@
-"""Repeat the tests of bits, of stored runs and of the first comparison's claims with the code that other processors run.
+"""Repeat the tests of bits, of stored runs and of the first comparison with the code that other processors run.
 
 MKL and PyTorch choose their code when they load, so each repetition is a pytest process of its own.
 """
