@@ -4,9 +4,9 @@
 
 The protocol was fixed before any lattice was recorded:
 
-- There are three tasks at a constant rate: the README's FedStale, FedAvgM on a regression with unscaled features, and
+- There are three tasks at a constant rate: FedStale on digits, FedAvgM on a regression with unscaled features, and
   `HELD_OUT`, which plays no part in developing the search.
-- A lattice has 14 seeds, and both rates at factors of 2 (`POINTS`). Its origin is the README's rates, or else the
+- A lattice has 14 seeds, and both rates at factors of 2 (`POINTS`). Its origin is the scenario's rates, or else the
   default server rate and the client rate that validates best there on a further seed. Outside it, a run of the
   regression with a longer step diverges, and any other run stays untrained.
 - A search begins at each of the six starts of `benchmarks.tuning_replay`, and takes the seeds in each of their 14

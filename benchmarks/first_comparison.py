@@ -1,4 +1,4 @@
-"""Check that tuning leaves no method of the README's comparison far below its best pair of rates.
+"""Check that tuning leaves no method of the first comparison far below its best pair of rates.
 
     python -m benchmarks.first_comparison [--seed SEED]
 

@@ -5,7 +5,7 @@
 It first runs a small comparison, a gossip run and a sweep. `--docs` adds every page of the documentation site. It
 reports pages that overflow the window, request anything from another machine, or log errors.
 
-`--store` shows the dashboard of a finished comparison instead, and also writes the pictures of the README and the
+`--store` shows the dashboard of a finished comparison instead, and also writes the pictures of the
 manual, `page-*.png`. Those in docs/figures are of `fedsim compare scenarios/first-comparison.yaml`.
 """
 

@@ -1,4 +1,4 @@
-"""Time the README's scenarios, with default settings.
+"""Time the shipped scenarios, with default settings.
 
     python -m benchmarks.small_models [--parts round start ...] [--turns 3] [--jax] [--save | --other CHECKOUT]
 

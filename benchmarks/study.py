@@ -3,7 +3,7 @@
     pip install --no-deps --target /tmp/pfl pfl multiprocess dill 'dp-accounting<0.6' prv-accountant
     PFL=/tmp/pfl python -m benchmarks.study [--seeds 20 --rounds 100 --turns 3] [--save]
     python -m benchmarks.study --beside FOLDER    # beside another release, installed in FOLDER/.venv
-    python -m benchmarks.study --readme           # the README's tuned comparison
+    python -m benchmarks.study --readme           # the first comparison, with tuning
 
 Each fedsim measurement is a complete `fedsim compare` on the serial engine, including startup, tables and figures. The
 baselines are a plain PyTorch loop and, if PFL names its folder, pfl-research. They run only FedAvg's training, with the
@@ -60,7 +60,7 @@ def beside(release: Path, seeds: int, rounds: int, turns: int) -> str:
 
 def readme(turns: int) -> str:
     seconds = median(time_command("compare", "scenarios/first-comparison.yaml", "--overwrite") for _ in range(turns))
-    return table(["", "seconds"], [["the README's comparison, with tuning", f"{seconds:.0f}"]])
+    return table(["", "seconds"], [["the first comparison, with tuning", f"{seconds:.0f}"]])
 
 
 def study(seeds: int, rounds: int, turns: int) -> str:

@@ -318,8 +318,8 @@ def _count_experiments(results: Mapping[str, Result]) -> str:
     return (
         f"Of [{counts.total()} published experiments](docs/explanation/published-numbers.md) that we repeated, "
         f"{counts[Outcome.MET]} match within tolerances fixed beforehand,\n"
-        f"{counts[Outcome.BOUNDED]} is tested only against upper bounds, "
-        f"{counts[Outcome.CHANGED]} missed until we changed the comparison, and {counts[Outcome.MISSED]} still miss."
+        f"{counts[Outcome.BOUNDED]} can only be checked in one direction, "
+        f"{counts[Outcome.CHANGED]} matched only after we changed the test, and {counts[Outcome.MISSED]} still miss."
     )
 
 
