@@ -5,7 +5,8 @@ scenarios/cards/untuned.md has the evidence for the values and for the refusals.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import logging
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -19,10 +20,12 @@ from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.yaml_tree import MappingNode, find_yaml_node_at_path
 from fedsim.strategies.shorthands.auto import Auto
 
+log = logging.getLogger(__name__)
+
 CLIENT_LR = 0.01
 CLIP_NORM = 10.0
 WARM_SERVER_LR = 0.3
-TUNE_INSTEAD = "run `fedsim compare` with `compare: [fedavgm, fedavg_muon]` and `tune: auto` instead"
+TUNE_INSTEAD = "remove auto, write `compare: [fedavgm, fedavg_muon]` and `tune: auto`, and run `fedsim compare`"
 
 
 def expand_auto(sections: dict[str, Any], tree: MappingNode) -> tuple[str, ...]:
@@ -69,7 +72,7 @@ def find_refusals(auto: Auto, sections: Mapping[str, Any]) -> ProblemIterator:
     elif sections["privacy"] is not None:
         yield ("strategy",), f"auto can trail tuning under privacy noise; {TUNE_INSTEAD}"
     elif isinstance(model, HuggingFace) or find_lora(model) is not None or is_untried_start:
-        yield ("strategy",), f"auto knows no step length that suits every pretrained model; {TUNE_INSTEAD}"
+        yield ("strategy",), f"auto knows no step length that suits LoRA or this pretrained model; {TUNE_INSTEAD}"
 
 
 def get_supplied_keys(scenario: Scenario) -> tuple[str, ...] | None:
@@ -84,3 +87,9 @@ def describe_choice(scenario: Scenario) -> str:
         section, name = key.split(".")
         values.append(f"{key}={getattr(getattr(scenario, section), name):g}")
     return f"auto chose {', '.join(values)}"
+
+
+def log_choices(runs: Iterable[Scenario]) -> None:
+    """Say once what `auto` chose for each of a study's runs that has it."""
+    for line in dict.fromkeys(describe_choice(run) for run in runs if get_supplied_keys(run) is not None):
+        log.warning("strategy: note: %s", line)

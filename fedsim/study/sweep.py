@@ -30,6 +30,7 @@ from fedsim.engine.trained.unseen_tests import keep_tests_unseen
 from fedsim.metrics.summary_types import Summary
 from fedsim.metrics.validity import NOT_MEASURED, is_measured
 from fedsim.scenario import Scenario, expand_sweep, slugify
+from fedsim.scenario.auto import log_choices
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.paper_names import find_method_parts, format_method_name
 from fedsim.scenario.raw_scenario import Overrides
@@ -244,6 +245,7 @@ def sweep(
     plan = [PlannedRun.from_scenario(format_settings(values), run_scenario) for values, run_scenario in naming]
     varied = [*(scenario.sweep or ()), *(() if search is None else search.search_space)]
     check_study(scenario, (run.scenario for run in plan), varied)
+    log_choices(run.scenario for run in plan)
     if target is not None:
         target = complete_target(target, plan[0].scenario)
         if target.metric:

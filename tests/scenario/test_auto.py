@@ -161,6 +161,13 @@ def test_rivals_do_not_get_its_values(tmp_path):
     assert {*map(read_values, stored)} == {(0.1, None, None), (0.01, 10, 3)}
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_a_sweep_says_each_choice_once(tmp_path, caplog):
+    fedsim.sweep(AUTO | {"sweep": {"rounds": [2, 20], "seed": [1, 2]}}, out=tmp_path, parallel=1)
+    assert ["average_rounds" in line for line in caplog.messages if "auto chose" in line] == [False, True]
+
+
 @pytest.mark.parametrize(("given", "written"), [({}, {}), ({"num_rounds": 20}, {"average_rounds": 2})])
 def test_a_flower_deployment_runs_it_on_an_open_fleet(given, written):
     def run(rule, **options):

@@ -30,7 +30,7 @@ from fedsim.core.wording import count_noun
 from fedsim.models.lora import find_lora
 from fedsim.run_folder.discovery import TUNING_FOLDER
 from fedsim.scenario import Scenario, Variant, hash_input_files, slugify, to_mapping
-from fedsim.scenario.auto import describe_choice, get_supplied_keys
+from fedsim.scenario.auto import get_supplied_keys, log_choices
 from fedsim.scenario.error_messages import did_you_mean
 from fedsim.scenario.lost_values import warn_of_lost_values
 from fedsim.scenario.scenario import Setting
@@ -469,8 +469,7 @@ def _plan_setting(
     written = find_explicitly_set_keys(scenario, entries)
     scenarios = match_cohort(scenario, scenarios, written, {} if tune is None else tune.all_axes)
     autos = list_auto_entries(scenario, entries)
-    for line in dict.fromkeys(map(describe_choice, autos.values())):
-        log.warning("strategy: note: %s", line)
+    log_choices(autos.values())
     grid = None
     if tune is not None:
         changed = find_explicitly_set_keys(replace(scenario, origin=None), entries)
