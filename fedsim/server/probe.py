@@ -92,7 +92,7 @@ def list_strategies_probed_by_default(
     for name, rule in get_catalog().items():
         if issubclass(rule, FedAvgVariant):  # It aggregates like fedavg, which is already in the family.
             continue
-        if rule is FedStaleRecent:  # A further member would change the metrics of existing scenarios.
+        if issubclass(rule, FedStaleRecent):  # A further member would change the metrics of existing scenarios.
             continue
         if rule is Focus:  # Its clients send other updates than those that all probed rules share.
             continue

@@ -97,6 +97,19 @@ def test_it_refuses_and_names_tuning(keys, where):
         from_dict(BASE | keys | where)
 
 
+@pytest.mark.parametrize(
+    ("keys", "key"),
+    [
+        ({"strategy": {"name": "ifca", "clusters": 2, "inner": {"name": "auto"}}}, r"strategy\.inner"),
+        ({"compare": [{"name": "ifca", "clusters": 2, "inner": {"name": "auto"}}]}, r"compare\.0\.inner"),
+        ({"probe": {"every": 2, "family": [{"name": "auto"}]}}, r"probe\.family"),
+    ],
+)
+def test_it_cannot_be_a_part_of_something_else(keys, key):
+    with pytest.raises(ScenarioError, match=rf"{key}.*own strategy"):
+        from_dict(BASE | keys)
+
+
 def test_another_optimizer_is_refused():
     with pytest.raises(ScenarioError, match=r"strategy\.server_optimizer"):
         from_dict(AUTO, ["strategy.server_optimizer={kind: adam}"])
