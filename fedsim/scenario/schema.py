@@ -77,12 +77,13 @@ def json_schema(plugin_classes: PluginClasses = ()) -> Schema:
         "description": "One or several base files. A later file overrides an earlier one, and this file overrides all.",
     }
     partial_sections = {key: _build_partial_section_schema(key, value) for key, value in schema["properties"].items()}
+    is_completed_by_across = {"required": ["across"], "not": {"required": schema["required"]}}
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "fedsim scenario",
         "description": schema.pop("description"),
         "type": "object",
-        "if": {"anyOf": [{"required": ["extends"]}, build_reference_test("#/if/anyOf/1")]},
+        "if": {"anyOf": [{"required": ["extends"]}, build_reference_test("#/if/anyOf/1"), is_completed_by_across]},
         "then": {
             "additionalProperties": False,
             "properties": {"extends": extends, **allow_references(partial_sections)},

@@ -30,7 +30,7 @@ from tests.needs import LAST_RELEASE
 
 pytestmark = [pytest.mark.needs("history"), pytest.mark.slow]
 
-UPGRADE_STEPS = {}
+UPGRADE_STEPS = {f"api fedsim.{name}(lanes)": "Remove the option" for name in ("compare", "explain", "phase", "sweep")}
 """What no longer works unedited, as the tests name it, and its step in the changelog."""
 
 NOT_IN_PYTHON = {"db", "status"}

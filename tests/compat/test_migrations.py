@@ -15,6 +15,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
+from fedsim.clients import mkl
 from fedsim.core import ScenarioError
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.releases import FORMATS, RELEASES, RUN_FORMAT, THIS_RELEASE
@@ -48,6 +49,12 @@ def test_only_the_run_folder_knows_when_a_run_began():
     assert {path for path in knowing if "migrations" not in path.parts} == {Path("fedsim/run_folder/metadata.py")}
 
 
+@pytest.fixture
+def in_this_process(monkeypatch):
+    """On an Intel processor, a worker with the stored run's branch of MKL would do the work, and miss the patches."""
+    monkeypatch.setattr(mkl, "needs_other_process", lambda branch: False)
+
+
 def double_the_bound(scenario, stored):
     """A step that changes the hash, and must not be taken twice."""
     scenario["client"]["clip_update"] = 2 * (scenario["client"].get("clip_update") or 1e6)
@@ -57,6 +64,7 @@ def add_step(step):
     return {**steps.SCENARIO_STEPS, 11: [*steps.SCENARIO_STEPS[11], step]}
 
 
+@pytest.mark.usefixtures("in_this_process")
 def test_a_migrated_run_keeps_its_hash_and_is_migrated_once(unpack, monkeypatch):
     unpack("0.12")
     monkeypatch.setattr(steps, "SCENARIO_STEPS", add_step(double_the_bound))
@@ -81,6 +89,7 @@ def fail(scenario, stored):
 
 
 @pytest.mark.parametrize("command", ["resume {} --rounds 6", "branch {} --set rounds=6", "run {}/scenario.yaml"])
+@pytest.mark.usefixtures("in_this_process")
 def test_a_failed_migration_leaves_the_folder_as_it_was(command, unpack, monkeypatch, capsys):
     unpack("0.12")
     before = read_files(RUN)
@@ -97,10 +106,12 @@ def die(*arguments):
 def resume_and_die(folder, is_between_files):
     steps.SCENARIO_STEPS = add_step(double_the_bound if is_between_files else die)
     fedsim.engine.run.outputs.write_run_metadata = die
+    mkl.needs_other_process = lambda branch: False
     fedsim.resume(folder, rounds=MORE_ROUNDS)
 
 
 @pytest.mark.parametrize("is_between_files", [False, True])
+@pytest.mark.usefixtures("in_this_process")
 def test_a_killed_migration_loses_nothing(is_between_files, unpack, monkeypatch):
     unpack("0.12")
     before = read_files(RUN)
@@ -134,6 +145,7 @@ def test_a_run_on_a_log_verifies_without_its_guessed_variance(unpack):
     assert verify(folder).differences == ()
 
 
+@pytest.mark.usefixtures("in_this_process")
 def test_verify_names_the_release_as_a_possible_cause(unpack):
     unpack("0.2")
     found = verify("runs/fednova")
@@ -174,6 +186,7 @@ def replace_arrays(file, arrays):
     file.with_name("manifest.json").write_text(json.dumps(manifest))
 
 
+@pytest.mark.usefixtures("in_this_process")
 def test_verify_finds_a_changed_array_in_an_old_checkpoint(unpack):
     unpack("0.1")
     file = RUN / "checkpoints/round-00000004/state.npz"
