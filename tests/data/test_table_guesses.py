@@ -188,3 +188,21 @@ def test_a_file_with_the_mark_of_utf_16_is_offered_that_encoding(keys, rng):
     pd.DataFrame({"x": rng.normal(size=20), "y": np.arange(20) % 2}).to_csv("t.csv", index=False, encoding="utf-16")
     with pytest.raises(ScenarioError, match=r"data\.encoding: .*such as utf-16,"):
         from_dict(scenario)
+
+
+@pytest.mark.parametrize("name", ["day", None])
+@pytest.mark.parametrize("path", ["parts/a.parquet", "parts"])
+def test_dates_in_the_index_of_a_parquet_file_need_a_key(name, path, rng, tmp_path):
+    (tmp_path / "parts").mkdir()
+    frame = pd.DataFrame({"x": np.arange(100.0), "y": rng.integers(0, 2, 100)}, DAYS.rename(name))
+    frame.to_parquet("parts/a.parquet")
+    data = {"dataset": "table", "path": path, "label": "y", "features": ["x"]} | (
+        {} if path == "parts" else {"clients": 4}
+    )
+    with pytest.raises(ScenarioError, match=r"data\.split_by: .*index holds dates"):
+        from_dict(BASE | {"data": data}).load_data()
+    latest = from_dict(BASE | {"data": data | ({"time": name} if name else {"split_by": "time"})}).load_data()
+    assert sorted(latest.test.x[:, 0]) == list(range(80, 100))
+    drawn = from_dict(BASE | {"data": data | {"split_by": "random"}}).load_data()
+    stored, _ = from_stored_dict(BASE | {"data": data}, ".").read_data()
+    assert stored.test.x.tolist() == drawn.test.x.tolist()

@@ -39,6 +39,7 @@ class TableFile:
     lines : the line number of each row; None for Parquet and frames.
     warnings : pairs of a key under `data` and a warning about how the file was read. The key None is the file's.
     header_hint : advice to add to an error about a missing column.
+    dated_index : the name of a Parquet file's index if that holds dates, or an empty text if it has no name.
     """
 
     path: Path
@@ -50,6 +51,7 @@ class TableFile:
     lines: Any = None
     warnings: tuple[tuple[str | None, str], ...] = ()
     header_hint: str = ""
+    dated_index: str | None = None
 
     def describe_row(self, row: int) -> str:
         """Return the file and the line (or row number) of a table row, for an error message."""
@@ -114,7 +116,14 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
         cells = values.to_numpy() if is_float else values.to_pylist()
         return ["" if is_float and np.isnan(cell) else format_text_cell(cell) for cell in cells]
 
-    return replace(file, cells=texts)
+    return replace(file, cells=texts, dated_index=_find_dated_index(frame))
+
+
+def _find_dated_index(frame: pd.DataFrame) -> str | None:
+    for level, name in enumerate(frame.index.names):
+        if frame.index.get_level_values(level).inferred_type in ("datetime64", "datetime", "date", "period"):
+            return "" if name is None else str(name)
+    return None
 
 
 def open_frame(

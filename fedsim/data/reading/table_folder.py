@@ -75,6 +75,7 @@ def join_table_files(folder: Path, files: Sequence[TableFile], key: str, *, adds
         peek,
         warnings=tuple(warnings),
         parts=tuple(files),
+        dated_index=files[0].dated_index,
     )
 
 

@@ -53,6 +53,8 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         found: list[tuple[str, str]] = []
         if dates and splits_by_time(config):
             found += _find_rows_out_of_order(config, files[0], dates, find_client_column(config, folder))
+        if files[0].dated_index is not None and not dates and leaves_split_open(config):
+            found.append(("split_by", _describe_dated_index(files[0].dated_index)))
         followed = follow_dates(config, dates) if dates and leaves_split_open(config) else config
         options = _list_parser_options(followed, folder)
         try:
@@ -65,10 +67,18 @@ def parse_table(config: TableOptions, folder: str) -> ParsedTable:
         advice = f"; {advise_on_found_dates(dates[0])}" if followed is not config and key == "time" else ""
         found.append((_name_key(config, key), text + advice))
     table = replace(table, dates=dates, ambiguities=tuple(found))
-    cache[dated_identity if dates or ignores_dates else identity] = table
+    has_dates = dates or files[0].dated_index is not None
+    cache[dated_identity if has_dates or ignores_dates else identity] = table
     if followed is not config:
         cache[repr((source, options))] = table
     return table
+
+
+def _describe_dated_index(name: str) -> str:
+    key = f"`data.time: {name}`" if name else "`data.split_by: time`, if the rows are in order,"
+    return (
+        f"the file's index holds dates; set {key} to test on the latest rows, or `data.split_by: random` to ignore them"
+    )
 
 
 def list_ambiguities(config: TableOptions, table: ParsedTable) -> list[tuple[str, str]]:
