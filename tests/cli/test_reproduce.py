@@ -50,6 +50,7 @@ REAL_FILES = SENSING_FILES | {
     "phones.csv": "218ed1d752abce7c03f2c50f9562367bc2611207174a3670b8e1fc70efac2b7d",
     "skype.csv": "fc503bd457d3379a6c41809bdb06026f5e318a52b7c4d1f898bb7ceab30aa4aa",
     "letter.dat": "8ff8ec650859678e78cf6c4c4cf5063a5fdf39b5b938bc0c1406116d1e23f4fa",
+    "magic.dat": "e9314b7ebd4b4b59a3b3d65f7316663963777b16a46786877651dbbaa640b36a",
     CARBON_MATRIX: "0ea184b9db11e553548c6e6b8b789b99856d7be2fdb68092d08a81885fa1dc97",
 }
 CARD = """\

@@ -19,7 +19,7 @@ def test_each_kind_of_device_is_tested_once(lab):
     done = lab.fedsim("doctor", "--address", lab.address, "--device", "cuda")
     report = done.stdout
     assert done.returncode == 0, report + done.stderr
-    assert re.findall(r"^  ok +(\w+)", report, re.MULTILINE) == ["versions", *TRIALS, *TRIALS, "ray"]
+    assert re.findall(r"^  ok +(\w+)", report, re.MULTILINE) == ["versions", *TRIALS, *TRIALS, "graphs", "ray"]
     assert "2 x simulated" in report
     assert "10.77." not in report
     assert f"machine 2 is {lab.net.machines['two'].address}" in done.stderr

@@ -250,9 +250,9 @@ PAGES = {
     "quickstart": {},
     "start/compare-strategies": {"compare": f"{QUICK} {ONE_TRIAL} --set evaluate.every=1"},
     "start/plan-a-deployment": {
-        "compare": "--parallel 1 --seeds 1 --set stop.target=0.2 "
+        "timing": "--parallel 1 --seeds 1 --set stop.target=0.2 "
         "--set 'across={participation.round_s: [300, 7200], devices.deadline_s: [240]}'",
-        "stress": f"{QUICK} --set tune=null",
+        "compare": "--parallel 1 --seeds 1 --set rounds=4 --set tune=null",
     },
     "start/test-your-method": {
         "data": None,

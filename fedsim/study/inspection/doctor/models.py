@@ -7,16 +7,18 @@ from torch import Tensor, nn
 
 
 class Lstm(nn.Module):
-    """Reads an image row by row. On a GPU, each pass moves the LSTM's weights to new memory."""
+    """Reads an image row by row. On a GPU, `flattens` makes each pass move the LSTM's weights to new memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, flattens: bool = True) -> None:
         super().__init__()
+        self.flattens = flattens
         self.first = nn.Linear(8, 8)
         self.lstm = nn.LSTM(8, 16, batch_first=True)
         self.last = nn.Linear(16, 10)
 
     def forward(self, x: Tensor) -> Tensor:
-        self.lstm.flatten_parameters()
+        if self.flattens:
+            self.lstm.flatten_parameters()
         states, _ = self.lstm(self.first(x.view(-1, 8, 8)))
         logits: Tensor = self.last(states[:, -1])
         return logits
