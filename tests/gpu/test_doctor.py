@@ -63,7 +63,9 @@ def test_a_faulty_device_with_the_name_of_a_real_one(fault, failing, monkeypatch
     report = capsys.readouterr().out
     on_cpu, on_gpu = report.split("\nGPU, ")
     assert "FAIL" not in on_cpu
-    assert re.findall(r"FAIL +(\w+) +\w+ kernel", on_gpu) == failing, report
+    # The reference of dropout has the same fault, so that trial can show it only if it uses another kernel.
+    found = re.findall(r"FAIL +(\w+) +(\w+) kernel", on_gpu)
+    assert [name for name, kernel in found if (name, kernel) != ("dropout", "vmap")] == failing, report
     assert code == bool(failing)
     assert report.count("H100") == report.count('simulated "NVIDIA H100"') == 2
     assert not re.search(r"\breal\b", report)
