@@ -170,8 +170,8 @@ def test_a_comparison_tunes_it_only_if_asked(entries, tmp_path):
 @pytest.mark.usefixtures("quick_studies")
 def test_rivals_do_not_get_its_values(tmp_path):
     fedsim.compare(AUTO, ["fedavgm", "auto"], out=tmp_path, **SMALL_STUDY)
-    stored = map(load, tmp_path.glob("*/scenario.yaml"))
-    assert {*map(read_values, stored)} == {(0.1, None, None), (0.01, 10, 3)}
+    stored = {scenario.name: read_values(scenario) for scenario in map(load, tmp_path.glob("*/scenario.yaml"))}
+    assert stored == {"auto: fedavgm": (0.1, None, None), "auto: auto": (0.01, 10, 3)}
 
 
 @pytest.mark.slow

@@ -412,8 +412,8 @@ def replace_strategy(scenario: Scenario, rule: Strategy, name: str) -> Scenario:
     mapping = {key: value for key, value in to_mapping(unset_gpu_nodes(scenario)).items() if key not in STUDY_SECTIONS}
     if rule != scenario.strategy:
         # The values of `auto` do not suit its rivals.
-        for section, name in (key.split(".") for key in get_supplied_keys(scenario) or ()):
-            del mapping[section][name]
+        for section, option in (key.split(".") for key in get_supplied_keys(scenario) or ()):
+            del mapping[section][option]
     mapping["strategy"] = serialize_config_value(rule, implied=False)
     mapping["name"] = f"{scenario.name[: 198 - len(name)]}: {name}"  # Names are limited to 200 characters.
     try:

@@ -51,7 +51,7 @@ TRIALS: dict[str, dict[str, Any]] = {
 ENGINE_TRIAL = "FedVARP"
 RANDOM_TRIAL = "dropout"
 """Each kind of device draws other masks, so this trial's reference trains on the tested device."""
-# A model that moves its weights rightly trains without graphs.
+# The other LSTM moves its weights in each pass, so the kernel `graphs` must decline it.
 _STEADY_LSTM = {"a plain LSTM": {"model": {"name": f"{_MODELS}:Lstm", "flattens": False}, "rounds": 2}}
 GRAPH_TRIALS = ("CNN", *_STEADY_LSTM, "attention", "dropout", "BatchNorm")
 
