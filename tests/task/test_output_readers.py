@@ -254,7 +254,8 @@ def score_plainly(name, case, predicted, y):
     if case.task == "risk":
         return compute_concordance(predicted[:, 0], y) if name == "c_index" else None
     errors = {"mse": sk.mean_squared_error, "mae": sk.mean_absolute_error, "r2": sk.r2_score}
-    errors["rmse"] = sk.root_mean_squared_error
+    # With several outputs, scikit-learn would average their roots.
+    errors["rmse"] = lambda y, predicted: sk.root_mean_squared_error(y.ravel(), predicted.ravel())
     if name in errors:
         return errors[name](y, predicted.reshape(y.shape)) if predicted.size == y.size else None
     if not case.is_classifier or name == "c_index":
