@@ -123,3 +123,16 @@ class Overflowing(ClientHooks):
 
     def adjust_loss(self, step, loss):
         return loss + 1 / step.label_counts[0].float()
+
+
+def build_image_model(family: str):
+    import transformers
+
+    drops = {"hidden_dropout_prob": 0.1, "attention_probs_dropout_prob": 0.1}
+    sizes = {
+        "ViT": {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32, **drops},
+        "ConvNext": {"num_stages": 2, "hidden_sizes": [8, 16], "depths": [1, 1], "drop_path_rate": 0.1},
+        "Swin": {"embed_dim": 8, "depths": [2], "num_heads": [2], "window_size": 2, **drops},
+    }
+    config = getattr(transformers, f"{family}Config")(image_size=16, patch_size=4, **sizes[family])
+    return getattr(transformers, f"{family}ForImageClassification")(config)

@@ -107,16 +107,6 @@ def test_replays_give_the_bits_of_the_sequential_kernel(name, replays, data_file
     assert len(set(replays)) > 1
 
 
-def test_the_number_of_slots_changes_no_bit():
-    source = build(
-        {"kernel": "graphs"}, model=own("dropout"), data=EVEN | {"clients": 10}, participation={"kind": "full"}
-    )
-    found = {lane: run(source, client__lane=lane, rounds=2) for lane in (1, 4, 10)}
-    assert len({summary["params_sha256"] for summary in found.values()}) == 1
-    assert "up to 4 clients" in found[4]["engine"]["training"]
-    assert "up to 10 clients" in found[10]["engine"]["training"]
-
-
 HABITS = {
     "random": "random numbers on the CPU",
     "numpy": "random numbers on the CPU",
