@@ -76,14 +76,11 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def build_module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
 
-        from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
-
         if is_instance:
-            if groups := find_tensors_sharing_memory(plugin_ref.target):
+            if loss := _describe_loss_in_copying(plugin_ref.target):
                 raise PluginError(
-                    f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory (tied weights), "
-                    "and this tie would be lost when fedsim copies the module; pass the class or a function that "
-                    "builds the module, not an instance"
+                    f"{plugin_ref.text}: {loss} would be lost when fedsim copies the module; pass the class or a "
+                    "function that builds the module, not an instance"
                 )
             copy: nn.Module = deepcopy(plugin_ref.target)
             return copy
@@ -132,3 +129,14 @@ EXTENSION_POINT = ExtensionPoint(
     "fedsim.models", "a model: a class or function that returns a torch.nn.Module", build_config_class
 )
 """Describes how fedsim loads a custom model that is named in `model.name`."""
+
+
+def _describe_loss_in_copying(module: nn.Module) -> str | None:
+    """Return what neither `deepcopy` nor pickling would keep of a module, or None."""
+    from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
+    from fedsim.models.modules.torch_private import has_gradient_hooks
+
+    if groups := find_tensors_sharing_memory(module):
+        return f"{' and '.join(name for name, _ in groups[0])} share memory (tied weights), and this tie"
+    hooked = [name for name, weight in module.named_parameters() if has_gradient_hooks(weight)]
+    return f"{hooked[0]} has a hook on its gradient, and this hook" if hooked else None
