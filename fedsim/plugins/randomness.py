@@ -161,8 +161,8 @@ def _is_unseeded_user_code(frame: FrameType) -> bool:
         return False
     call: Any = inspect.getframeinfo(frame).positions
     text = ast.get_source_segment("".join(linecache.getlines(file)), call) or ""
-    # `numpy.random.Philox(key=...)` counts as seeded: it reads entropy from the system, but its key fixes its output.
-    return not re.search(r"\bkey\b", text)
+    # `Philox(key=1)` and `RandomState(1)` read entropy from the system, but their argument then fixes their output.
+    return not re.search(r"\bkey\b|\bRandomState\((?!\s*(seed\s*=\s*)?(None\b|\)))", text)
 
 
 def _format_missing_seed_error(what: str) -> str:

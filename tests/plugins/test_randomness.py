@@ -121,6 +121,7 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
     lambda: random.seed(),
     lambda: np.random.seed(),  # noqa: NPY002
     lambda: np.random.RandomState(),
+    lambda: np.random.RandomState(seed=None),
     lambda: np.random.default_rng(),
     lambda: np.random.SeedSequence(),
     lambda: np.random.Philox(),  # without a key
@@ -143,6 +144,7 @@ def test_seeded_generators_are_allowed() -> None:
         random.Random(1)
         np.random.default_rng(1)
         np.random.Philox(key=1)
+        np.random.RandomState(0)
 
 
 @pytest.mark.parametrize("block", [random_generators.restoring_generators, lambda: seeding_global_generators(1)])
