@@ -177,6 +177,7 @@ class Evaluator:
         outputs = self._loss.count_output_units(targets)
         fields = find_input_fields(data)
         module = build_model(config, data.input_shape, outputs, seed, tokens=targets.has_integer_inputs, fields=fields)
+        set_reproducible_numerics(str(self._device))  # A constructor may have set `cudnn.benchmark` or `allow_tf32`.
         if takes_whole_output(self._loss):
             pass_on_whole_output(module)
         share_frozen_parameters(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.

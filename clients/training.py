@@ -221,6 +221,7 @@ class Trainer:
         module = build_model(
             self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields
         )
+        set_reproducible_numerics(str(self._device))  # A constructor may have set `cudnn.benchmark` or `allow_tf32`.
         return pass_on_whole_output(module) if takes_whole_output(self._loss) else module
 
     def create_client_setup(self) -> ClientSetup:

@@ -611,9 +611,12 @@ def format_validation_error(given: Any, annotation: Any) -> str:
     >>> from typing import Literal
     >>> format_validation_error("dorp", Literal["fail", "drop"])
     "must be 'fail' or 'drop', got 'dorp'; did you mean 'drop'?"
+    >>> format_validation_error("gpu", Literal["cpu", "cuda"])
+    "must be 'cpu' or 'cuda', got 'gpu'; did you mean 'cuda'?"
     """
     choices = [choice for arm in get_union_members(annotation) for choice in get_args(arm) if isinstance(choice, str)]
-    hint = did_you_mean(given, choices) if isinstance(given, str) else ""
+    meant = "cuda" if "cuda" in choices and str(given).lower() == "gpu" else given  # By its letters, it is `cpu`.
+    hint = did_you_mean(meant, choices) if isinstance(given, str) else ""
     if (isinstance(given, float) and given in (float("inf"), float("-inf"))) or given != given:
         hint = "; it must be finite"
     return f"must be {describe_type(annotation)}, got {format_value(given)}{hint}"

@@ -28,6 +28,20 @@ def test_only_tf32_decides_the_precision(tf32, expected, deterministic):
     assert read_flags() == before
 
 
+def test_the_keys_override_what_a_model_sets_when_it_is_built():
+    during = set()
+
+    def build():
+        torch.backends.cudnn.benchmark = torch.backends.cuda.matmul.allow_tf32 = True
+        return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+
+    def note(*_):
+        during.add((*read_flags(), torch.backends.cudnn.benchmark))
+
+    run(scenario(model={"name": build}), callbacks=note, engine__tf32=False)
+    assert during == {(False, False, False)}
+
+
 @pytest.mark.parametrize("deterministic", [True, False])
 def test_a_run_of_release_0_13_resumes_with_its_precision(deterministic, monkeypatch):
     folder = Path(

@@ -17,7 +17,7 @@ from fedsim.models.modules import torch_private
 Operations = list[tuple[str, ...]]
 DIFFERS = "its operations differ between two steps, or between two copies of the model"
 REPLAY_DIFFERS = "a replay has given another result than the eager step"
-_WAITS = "the step reads a value from the GPU, as `.item()` or a branch on a tensor does"
+_WAITS = "the step reads a value from the GPU or sends one, as `.item()`, a branch on a tensor or `torch.tensor` does"
 _COPIES = "the step copies a tensor between the CPU and the GPU"
 
 
