@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -26,7 +27,7 @@ def create_predictor(method: PersonalMethod, shared: Mapping[str, Any], outputs:
         recorder = LayerRecorder(module)
         with recorder.attached(() if layer is None else (layer,)):
             prediction = replace(recorder.record(lambda: module(x)), feature_layer=layer)
-        tensors = {name: torch.tensor(array, device=x.device) for name, array in shared.items()}
+        tensors = {name: torch.tensor(np.asarray(array), device=x.device) for name, array in shared.items()}
         output: Tensor = method.predict(prediction, tensors)
         are_logits = getattr(method, "_predicts_logits", False) and output is not prediction.output
         if are_logits and outputs is not None and outputs.scale == "probabilities":
