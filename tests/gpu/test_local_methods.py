@@ -15,7 +15,8 @@ CASES = {
     "fedlc": scenario({"objective": "fedlc"}, strategy="qfedavg"),
     "fedrs": scenario({"objective": "fedrs"}, strategy="fedcm", personal="fedper"),
     "fedntd": scenario({"objective": "fedntd"}, personal="per_fedavg", **EVALUATED),
-    "feddecorr": scenario({"objective": "feddecorr"}, strategy="fedavg"),
+    # FedDecorr divides by the spread of nearly dead features, which magnifies the native kernel's other rounding.
+    "feddecorr": scenario({"objective": "feddecorr", "kernel": "torch"}, strategy="fedavg"),
     "fedproto": scenario(strategy="fedavg", personal={"method": "fedproto", "over": "stored"}, **EVALUATED),
 }
 

@@ -10,7 +10,7 @@ from fedsim.core import CapacityError
 from fedsim.engine.experiment import build_experiment
 from fedsim.scenario import from_dict
 from tests.gpu import simulated_cuda
-from tests.gpu.scenarios import BASE, IMAGES, ref, run, scenario
+from tests.gpu.scenarios import BASE, IMAGES, own, ref, run, scenario
 
 pytestmark = [pytest.mark.simulated, pytest.mark.usefixtures("data_files")]
 
@@ -89,7 +89,7 @@ def test_the_default_lane_follows_the_size_of_the_gpu(monkeypatch):
         pytest.param(10_000, scenario(), id="data"),
         pytest.param(2_000_000, scenario(model=WIDE), id="lane"),
         pytest.param(10_000, scenario({"lane": 1}, model=WIDE), id="model"),
-        pytest.param(2_000_000, scenario(strategy={"name": "fisher"}), id="fisher", marks=pytest.mark.full),
+        pytest.param(2_000_000, scenario(model=own("tanh"), strategy="fisher"), id="fisher", marks=pytest.mark.full),
         pytest.param(2_000_000, scenario({"work": ref("Hungry")}, on_client_error="drop"), id="custom training"),
     ],
 )

@@ -43,9 +43,7 @@ def test_transfers_of_the_mlp_are_small_and_do_not_grow_with_the_cohort(strategy
     scalars = 5 if strategy == "fedstale" else 3
     assert hundred["down_bytes"] - twenty["down_bytes"] <= 80 * 8 * scalars
     model_bytes = 4 * (785 * 200 + 201 * 10)
-    # The model stays on the GPU, but a correction keeps its vector on the host.
-    vectors = strategy == "scaffold"
-    assert vectors * model_bytes <= hundred["up_bytes"] <= (vectors + 0.1) * model_bytes
+    assert hundred["up_bytes"] <= 0.1 * model_bytes
 
 
 def corrected(name, **options):
