@@ -57,7 +57,8 @@ def test_no_built_in_server_computes_on_the_host(name, monkeypatch):
 @pytest.mark.parametrize("name", full_except(SERVERS, "adam", "muon"))
 def test_the_server_on_the_gpu_agrees_with_that_on_the_cpu(name):
     gpu, cpu = (run(scenario(**SERVERS[name]), device) for device in ("cuda", "cpu"))
-    assert gpu["engine"]["server_device"] == "cuda"
+    # Gossip has no server step. Its clients merge their models on their own GPU.
+    assert gpu["engine"]["server_device"] == ("cpu" if name == "gossip" else "cuda")
     np.testing.assert_allclose(parameters(gpu), parameters(cpu), atol=1e-4)
     assert gpu["final"] == pytest.approx(cpu["final"], abs=0.01)
 
