@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.gpu.workloads import CHARACTERS, GPT2_TOKENS, WARM_UP_ROUNDS, Workload
+from fedsim.engine.experiment import build_experiment
 from fedsim.models.modules.building import build_model
 from fedsim.scenario import from_dict
 
@@ -28,7 +29,9 @@ def read_examples(workload: Workload, folder: Path, suffix: str = "") -> tuple[T
 
 
 def create_module(workload: Workload, folder: Path) -> nn.Module:
-    config = from_dict(workload.build_scenario(folder)).model
+    scenario = from_dict(workload.build_scenario(folder) | {"engine": {}})
+    # Only the data tell a sequence model to predict at every position.
+    config = (build_experiment(scenario).scenario if workload.data == "characters" else scenario).model
     shape, outputs = {"images": ((3, 32, 32), 10), "characters": ((80,), CHARACTERS), "tokens": ((64,), GPT2_TOKENS)}[
         workload.data
     ]
