@@ -51,8 +51,8 @@ CASES = {
     **{
         name: {"strategy": {"name": name, **OPTIONS.get(name, {})}, **NEEDS.get(name, {})}
         for name, cls in list_strategies().items()
-        # Gossip rejects `evaluate.clients`, and `auto` stands for FedStale-recent.
-        if not issubclass(cls, PeerRule) and name != "auto"
+        # Gossip rejects `evaluate.clients`, `auto` stands for FedStale-recent, and FedBuff needs a buffered server.
+        if not issubclass(cls, PeerRule) and name not in ("auto", "fedbuff")
     },
     **{
         f"+{name}": {"strategy": {"name": "fedavg", "correction": {"name": name}}, **NEEDS.get(name, {})}
@@ -91,7 +91,7 @@ def test_a_run_trains_like_one_without_the_held_out_clients(name, tmp_path):
         np.testing.assert_allclose(found[column], expected[column], 1e-4, 1e-6, err_msg=column)
 
 
-@pytest.mark.parametrize("name", ["ca2fl", "fedstale_async"])
+@pytest.mark.parametrize("name", ["ca2fl", "fedstale_async", pytest.param("fedbuff", marks=pytest.mark.full)])
 def test_a_buffered_server_trains_like_one_without_the_held_out_clients(name, tmp_path):
     keys = {
         "strategy": {"name": name},
