@@ -436,7 +436,7 @@ def test_engines_and_resumed_runs_have_equal_bits(tmp_path, quick_hosts):
             (COUNTS, model(1), {"loss": nn.PoissonNLLLoss()}, False),
             (COUNTS, model(1, "softplus"), {"loss": nn.PoissonNLLLoss(log_input=False)}, False),
             (COUNTS, model(1, bias=9.0), {"loss": nn.PoissonNLLLoss(log_input=False)}, True),
-            (ILL, model(1, "sigmoid"), {"loss": "bce"}, False),
+            (ILL, model(1, "sigmoid"), {"loss": "bce", "output_scale": "logits"}, False),
             (ROWS[:, 0], model(1, "sigmoid"), {}, False),
         ],
         1,

@@ -66,7 +66,8 @@ def test_every_view_names_one_metric_with_one_value(seed):
     clients = draw.choice(["all", "all", 4, None])
     held_out = draw.choice([{}, {"test_per_client": 0.2}])
     methods = ["fedavg", draw.choice(OWN_MODELS[pattern]), *draw.choice([[], [GOSSIP]])]
-    keys = {"compare": methods, "task": {"metrics": [score]}, "evaluate": {"clients": clients}}
+    evaluate = {"clients": clients, "on_training_examples": bool(clients and not held_out)}
+    keys = {"compare": methods, "task": {"metrics": [score]}, "evaluate": evaluate}
     metric = pattern.format(score) if clients else f"test_{score}"
     printed = study("compare", keys | {"data": BASE["data"] | held_out}, "--seeds=1")
     check_views(printed, metric, on_training=not held_out and not metric.startswith("test_"))
