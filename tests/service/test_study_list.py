@@ -109,10 +109,10 @@ def test_selected_groups_are_drawn_and_compared(site, page, shoot):
         expect(page.locator(f"section[aria-label='{title}'] .scatterlayer .trace")).to_have_count(4)
     expect(page.locator(".heatmaplayer image")).to_have_count(1)
     # The table is drawn again when the curves' colors arrive, which is before the charts.
-    # A row wraps only if the status would otherwise be cut off.
+    # A row wraps only if the status would otherwise be cut off. On a phone, each number has a line.
     table = page.locator(".runs")
     table.evaluate("table => table.style.width = 'max-content'")
-    assert rows.first.bounding_box()["height"] < 40
+    assert (rows.first.bounding_box()["height"] < 40) == (page.viewport_size["width"] > 720)
     table.evaluate("table => table.style.width = ''")
     assert page.locator("main img").count() == 0
     shoot("study")
