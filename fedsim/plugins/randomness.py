@@ -12,7 +12,6 @@ import ast
 import inspect
 import linecache
 import random
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -161,8 +160,22 @@ def _is_unseeded_user_code(frame: FrameType) -> bool:
         return False
     call: Any = inspect.getframeinfo(frame).positions
     text = ast.get_source_segment("".join(linecache.getlines(file)), call) or ""
-    # `Philox(key=1)` and `RandomState(1)` read entropy from the system, but their argument then fixes their output.
-    return not re.search(r"\bkey\b|\bRandomState\((?!\s*(seed\s*=\s*)?(None\b|\)))", text)
+    seed = _find_late_seed(text)
+    # A call may have effects, so it is not repeated.
+    if seed is None or any(isinstance(node, ast.Call | ast.Starred) for node in ast.walk(seed)):
+        return seed is None
+    return eval(ast.unparse(seed), frame.f_globals, frame.f_locals) is None
+
+
+def _find_late_seed(text: str) -> ast.expr | None:
+    """Return the argument of `Philox(key=1)` or `RandomState(1)`, which read entropy before they use their seed."""
+    match ast.parse(f"({text})", mode="eval").body:
+        case ast.Call(func=function, args=positional, keywords=keywords):
+            named = {keyword.arg: keyword.value for keyword in keywords}
+            if ast.unparse(function).endswith("RandomState"):
+                return next(iter(positional), named.get("seed"))
+            return named.get("key")
+    return None
 
 
 def _format_missing_seed_error(what: str) -> str:

@@ -122,6 +122,8 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
     lambda: np.random.seed(),  # noqa: NPY002
     lambda: np.random.RandomState(),
     lambda: np.random.RandomState(seed=None),
+    lambda seed=None: np.random.RandomState(seed),
+    lambda key=None: np.random.Philox(key=key),
     lambda: np.random.default_rng(),
     lambda: np.random.SeedSequence(),
     lambda: np.random.Philox(),  # without a key
@@ -145,6 +147,11 @@ def test_seeded_generators_are_allowed() -> None:
         np.random.default_rng(1)
         np.random.Philox(key=1)
         np.random.RandomState(0)
+        seeds = [1, 2, 3]
+        np.random.RandomState(seed=seeds[0] + 1)
+        np.random.RandomState(*seeds[:1])
+        np.random.RandomState(seeds.pop())
+        assert seeds == [1, 2]
 
 
 @pytest.mark.parametrize("block", [random_generators.restoring_generators, lambda: seeding_global_generators(1)])
