@@ -77,9 +77,9 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         from torch import nn
 
         if is_instance:
-            if loss := _describe_loss_in_copying(plugin_ref.target):
+            if uncopied := _describe_uncopyable_part(plugin_ref.target):
                 raise PluginError(
-                    f"{plugin_ref.text}: {loss} would be lost when fedsim copies the module; pass the class or a "
+                    f"{plugin_ref.text}: {uncopied} would be lost when fedsim copies the module; pass the class or a "
                     "function that builds the module, not an instance"
                 )
             copy: nn.Module = deepcopy(plugin_ref.target)
@@ -131,7 +131,7 @@ EXTENSION_POINT = ExtensionPoint(
 """Describes how fedsim loads a custom model that is named in `model.name`."""
 
 
-def _describe_loss_in_copying(module: nn.Module) -> str | None:
+def _describe_uncopyable_part(module: nn.Module) -> str | None:
     """Return what neither `deepcopy` nor pickling would keep of a module, or None."""
     from fedsim.models.modules.tied_weights import find_tensors_sharing_memory
     from fedsim.models.modules.torch_private import has_gradient_hooks
