@@ -59,7 +59,6 @@ from fedsim.core.model_input_fields import find_input_fields
 from fedsim.core.parameter_roles import ParameterRoles
 from fedsim.data import QuadraticData
 from fedsim.models import Model
-from fedsim.models.huggingface import HuggingFace
 from fedsim.models.modules import random_generators
 from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
 from fedsim.models.modules.building import build_model, build_parameter_layout, flatten_module_to_vector
@@ -72,7 +71,6 @@ from fedsim.models.modules.shared_frozen_weights import share_frozen_parameters
 from fedsim.models.modules.tied_weights import move_module_to_device
 from fedsim.models.modules.trial_run import trial_run
 from fedsim.models.modules.weight_files import load_client_weights
-from fedsim.models.pretrained.decoder_waits import avoid_decoder_waits
 from fedsim.optimizers import create_optimizer
 from fedsim.privacy.clipping import clip_update_norms
 from fedsim.system.memory_limit import describe_allocation_error, is_allocation_error
@@ -169,8 +167,8 @@ class Trainer:
             move_module_to_device(module, self._device)
         if work.gradient_checkpointing:
             enable_gradient_checkpointing(module)
-        elif self._device.type == "cuda" and isinstance(config, HuggingFace) and config.head == "causal_lm":
-            avoid_decoder_waits(module)
+        elif self._device.type == "cuda":
+            config.avoid_gpu_waits(module)
         self._loaded: FlatVectorModule | None = None
         self._module_buffers: ModuleBuffers | None = None
         if config.is_custom_module or custom_work is not None:

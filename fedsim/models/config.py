@@ -122,6 +122,9 @@ class Model(ABC):
 
         return {} if find_lora(self) is None else read_frozen_factors(module)
 
+    def avoid_gpu_waits(self, module: nn.Module) -> None:  # noqa: B027 - most models never wait
+        """Change the module so that its training steps read no value from the GPU."""
+
     @property
     def min_image_side(self) -> int:
         """The smallest image height and width that a convolutional model accepts."""

@@ -132,3 +132,10 @@ class HuggingFace(CustomModel):
 
         names: tuple[str, ...] = getattr(module, HEAD_NAMES_ATTRIBUTE)
         return names
+
+    def avoid_gpu_waits(self, module: nn.Module) -> None:
+        """Keep a decoder from reading the positions of its tokens in each training step."""
+        from fedsim.models.pretrained.decoder_waits import avoid_decoder_waits
+
+        if self.head == "causal_lm":
+            avoid_decoder_waits(module)

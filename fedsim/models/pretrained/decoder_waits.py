@@ -1,7 +1,7 @@
 """Let a decoder of the transformers library train on unpadded texts without waiting for the GPU in each step.
 
 Without a mask or a cache, transformers reads the positions to look for packed texts, which also rules out graphs. A
-cache changes no result, and is the library's default.
+cache changes at most the rounding, and is the library's default.
 """
 
 from __future__ import annotations
