@@ -122,6 +122,9 @@ class Model(ABC):
 
         return {} if find_lora(self) is None else read_frozen_factors(module)
 
+    def check_can_train(self) -> None:  # noqa: B027 - most models can
+        """Raise an error if the module that `build_module` returns would predict correctly, but train wrongly."""
+
     def avoid_gpu_waits(self, module: nn.Module) -> None:  # noqa: B027 - most models never wait
         """Change the module so that its training steps read no value from the GPU."""
 

@@ -77,11 +77,6 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         from torch import nn
 
         if is_instance:
-            if uncopied := _describe_uncopyable_part(plugin_ref.target):
-                raise PluginError(
-                    f"{plugin_ref.text}: {uncopied} would be lost when fedsim copies the module; pass the class or a "
-                    "function that builds the module, not an instance"
-                )
             copy: nn.Module = deepcopy(plugin_ref.target)
             return copy
         shapes = {
@@ -97,6 +92,13 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
                 f"{plugin_ref.text}: {plugin_ref.location}: must return a torch.nn.Module, got {type(built).__name__}"
             )
         return built
+
+    def check_can_train(self: Any) -> None:
+        if is_instance and (uncopied := _describe_uncopyable_part(plugin_ref.target)):
+            raise PluginError(
+                f"{plugin_ref.text}: {uncopied} would be lost when fedsim copies the module; pass the class or a "
+                "function that builds the module, not an instance"
+            )
 
     # A module with `**kwargs` received these keys before fedsim had them, and still does.
     options = tuple(
@@ -114,7 +116,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         "name",
         base,
         options=options,
-        methods={"build_module": build_module},
+        methods={"build_module": build_module, "check_can_train": check_can_train},
         replaceable_keys=OVERRIDABLE_KEYS,
     )
 

@@ -1,6 +1,7 @@
 """A model instance is refused if its copy would train differently."""
 
 import pytest
+import torch
 from torch import nn
 
 import fedsim
@@ -24,3 +25,12 @@ def test_an_instance_that_cannot_be_copied_whole_is_refused(change, cause, tmp_p
     scenario = {"name": "instance", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}
     with pytest.raises(FedsimError, match=f"{cause}.*not an instance"):
         fedsim.run(scenario, model=module, out=tmp_path / "run")
+
+
+def test_a_stored_model_opens_although_its_instance_has_a_gradient_hook(tmp_path):
+    module = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+    scenario = {"name": "instance", "rounds": 1, "data": {"dataset": "digits", "clients": 2}}
+    expected = fedsim.run(scenario, model=module, out=tmp_path / "run").load_model().state_dict()
+    add_hook(module)
+    found = fedsim.open_run(tmp_path / "run").load_model(model=module).state_dict()
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)

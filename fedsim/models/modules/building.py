@@ -56,13 +56,15 @@ def build_model(
     tokens : whether the model's inputs are integer token ids.
     fields : for a model with several named inputs, such as `input_ids` and `attention_mask`, a description of how they
         are concatenated into one tensor.
-    trains : False leaves PyTorch's settings as they are, for a module that only predicts.
+    trains : False for a module that only predicts. PyTorch's settings then stay as they are.
 
     Raises
     ------
     ScenarioError : the model does not accept examples of this shape, or cannot be trained.
     CapacityError : the model is too large for the memory that this process may use.
     """
+    if trains:
+        config.check_can_train()
     if config.uses_module_initialization:
         key = derive_rng_key(seed, "module", *numbers)
         return _build_seeded_module(config, input_shape, num_classes, key, tokens, fields, trains)
