@@ -122,7 +122,8 @@ def test_the_lowest_declared_versions_work(tmp_path: Path) -> None:
     run(python, "-c", "import fedsim.service.app, fedsim.service.api, flwr_datasets, optuna, ray")
     assert quickstart_summary(python, tmp_path / "quickstart")["final"]["test_accuracy"] > 0.96
     # Old releases warn about the newer packages that they depend on.
-    run(python, "-m", "pytest", "-q", "-n0", "-m", "not (full or ray)", "-W", "ignore", *TESTS_FOR_THE_LOWEST_VERSIONS)
+    quiet = "-q", "-W", "ignore", "--disable-warnings"  # The warnings would push a failure out of the message.
+    run(python, "-m", "pytest", *quiet, "-n0", "-m", "not (full or ray)", *TESTS_FOR_THE_LOWEST_VERSIONS)
 
 
 @pytest.fixture(scope="module")

@@ -104,6 +104,8 @@ def records(path: Path) -> list[Any]:
             position += 32768 - position % 32768
             continue
         size, kind = struct.unpack_from("<HB", content, position + 4)
+        if position + 7 + size > len(content):  # wandb is still writing this part
+            break
         whole += content[position + 7 : position + 7 + size]
         position += 7 + size
         if kind in (1, 4):  # whole, or its last part
